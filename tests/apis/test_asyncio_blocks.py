@@ -1,4 +1,4 @@
-"""``async with`` blocks of ``replikv.aio`` end and cancel their bodies by asyncio's rules."""
+"""The async context managers of ``replikv.aio`` follow asyncio's rules for cancellation and exceptions."""
 
 from __future__ import annotations
 
@@ -44,8 +44,10 @@ def block(request: pytest.FixtureRequest) -> Block:
     return BLOCKS[request.param]
 
 
-def test_a_lost_lease_cancels_the_body(block: Block) -> None:
-    """The block raises its error, and the task is not cancelled afterwards: it may go on."""
+def test_a_lost_lease_cancels_the_async_with_block(block: Block) -> None:
+    """The context manager raises LeaseExpiredError, and the task is no longer cancelled afterwards, so it can
+    continue.
+    """
 
     async def main() -> None:
         task = asyncio.current_task()
@@ -70,11 +72,9 @@ def test_a_lost_lease_cancels_the_body(block: Block) -> None:
     run(main)
 
 
-def test_a_lost_lease_does_not_hide_the_error_of_the_body(
+def test_a_lost_lease_does_not_mask_an_exception_raised_during_cancellation(
     block: Block,
 ) -> None:
-    """An error that the body raises while it is cancelled leaves the block."""
-
     async def main() -> None:
         async with Cluster("a") as cluster:
             with pytest.raises(ZeroDivisionError):  # noqa: PT012
@@ -90,8 +90,8 @@ def test_a_lost_lease_does_not_hide_the_error_of_the_body(
     run(main)
 
 
-def test_an_outer_cancellation_wins(block: Block) -> None:
-    """A task that is cancelled while its lease is lost ends as cancelled."""
+def test_an_outer_cancellation_takes_precedence_over_a_lost_lease(block: Block) -> None:
+    """The task ends as cancelled, not with LeaseExpiredError."""
 
     async def main() -> None:
         async with Cluster("a") as cluster:
@@ -114,8 +114,10 @@ def test_an_outer_cancellation_wins(block: Block) -> None:
     run(main)
 
 
-def test_a_time_limit_works_inside_and_outside(block: Block) -> None:
-    """``asyncio.timeout``, ``wait_for``, ``gather`` and task groups end a body, and its lease with it."""
+def test_asyncio_timeouts_and_cancellation_work_inside_and_around_a_context_manager(block: Block) -> None:
+    """``asyncio.timeout``, ``wait_for``, ``gather`` and task groups can cancel the ``with`` block, which releases its
+    lease.
+    """
 
     async def main() -> None:
         async with Cluster("a") as cluster:
@@ -155,9 +157,7 @@ def test_a_time_limit_works_inside_and_outside(block: Block) -> None:
     run(main)
 
 
-def test_the_outer_error_wins_when_two_blocks_are_lost_together() -> None:
-    """The outer block raises its error, and the task is not cancelled afterwards."""
-
+def test_losing_two_nested_leases_raises_one_error_and_leaves_the_task_uncancelled() -> None:
     async def main() -> None:
         async with Cluster("a") as cluster:
             with pytest.raises(LeaseExpiredError):  # noqa: PT012
@@ -170,8 +170,8 @@ def test_the_outer_error_wins_when_two_blocks_are_lost_together() -> None:
     run(main)
 
 
-def test_an_exception_of_the_body_is_not_wrapped(block: Block) -> None:
-    """It is the same object, and its traceback has only lines of the caller."""
+def test_an_exception_in_the_with_block_propagates_unwrapped(block: Block) -> None:
+    """It is the same object, and its traceback contains only the caller's frames."""
 
     async def main() -> None:
         error = ZeroDivisionError()
@@ -186,8 +186,8 @@ def test_an_exception_of_the_body_is_not_wrapped(block: Block) -> None:
     run(main)
 
 
-def test_an_error_of_a_call_shows_where_it_was_made() -> None:
-    """The traceback of a refused call has the caller's line, and no exception of the bridge."""
+def test_the_traceback_of_a_failed_call_shows_the_callers_line() -> None:
+    """It does not include a chained exception from the bridge."""
 
     async def main() -> None:
         async with Cluster("a") as cluster:
@@ -200,8 +200,8 @@ def test_an_error_of_a_call_shows_where_it_was_made() -> None:
     run(main)
 
 
-def test_a_block_may_be_left_in_another_task() -> None:
-    """Fixtures of pytest plugins begin in one task and end in another one."""
+def test_a_context_manager_can_be_exited_in_a_different_task() -> None:
+    """Some pytest plugins set up a fixture in one task and tear it down in another."""
 
     async def main() -> None:
         cluster = Cluster("a")
@@ -226,9 +226,7 @@ def test_a_block_may_be_left_in_another_task() -> None:
 
 
 @pytest.mark.slow
-def test_a_peer_without_its_cluster_gives_up_its_lock() -> None:
-    """A holder that is cut off is cancelled before another process gets the lock."""
-
+def test_a_partitioned_lock_holder_is_cancelled_before_another_peer_gets_the_lock() -> None:
     async def main() -> None:
         network = MemoryNetwork()
         async with three_peers(network) as [_, second, third]:

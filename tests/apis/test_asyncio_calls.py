@@ -1,4 +1,4 @@
-"""Every call of ``replikv.aio`` works, and leaves nothing behind when it is cancelled."""
+"""Every public call of ``replikv.aio`` works in an asyncio program."""
 
 from __future__ import annotations
 
@@ -15,16 +15,14 @@ from replikv.aio import Cluster, MemoryTransport
 
 @pytest.mark.completeness
 def test_the_cases_cover_every_public_call() -> None:
-    """The cases cover exactly the public names."""
+    """The cases, plus the calls that are tested elsewhere, are exactly the public names."""
     tested = {name for case in CASES for name in case.covers}
     assert set() == tested & ELSEWHERE
     assert sorted(without_missing_rows(public_names())) == sorted(tested | ELSEWHERE), NEEDS_A_CASE
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
-def test_a_call_works(case: Case, tmp_path: Path) -> None:
-    """Each call has its effect and its result, in an asyncio program."""
-
+def test_each_call_has_the_expected_effect_and_result(case: Case, tmp_path: Path) -> None:
     async def main() -> None:
         transport = MemoryTransport(MemoryNetwork())
         members = {"a": "memory-a"}

@@ -1,4 +1,4 @@
-"""A call of ``replikv.aio`` that is cancelled at any moment leaves behind what a cancelled call of trio does."""
+"""A ``replikv.aio`` call can be cancelled at any point, and cleans up as it does on trio."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ async def cancel_everywhere(scene: Scene, case: Case, stride: int) -> int:
 @pytest.mark.parametrize("stride", [13, pytest.param(1, marks=pytest.mark.long)])
 @pytest.mark.parametrize("case", [case for case in CASES if case.cancelled], ids=lambda case: case.name)
 def test_a_cancelled_call_leaves_nothing_behind(case: Case, stride: int, tmp_path: Path) -> None:
-    """No lease, lock, watch, task or request stays, and the same call works again."""
+    """No lease, lock, watch, task or request leaks, and the same call works again."""
 
     async def main() -> None:
         transport = MemoryTransport(MemoryNetwork())

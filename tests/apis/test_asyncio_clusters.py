@@ -1,4 +1,4 @@
-"""How clusters begin, run and end in programs on asyncio."""
+"""Starting, running and stopping a cluster in an asyncio program."""
 
 from __future__ import annotations
 
@@ -40,7 +40,6 @@ async def work(cluster: Cluster) -> None:
 
 
 def test_a_cluster_works_under_uvloop() -> None:
-    """Another event loop makes no difference."""
     uvloop = pytest.importorskip("uvloop")
 
     async def main() -> None:
@@ -50,8 +49,8 @@ def test_a_cluster_works_under_uvloop() -> None:
     run(main, uvloop.new_event_loop)
 
 
-def test_a_program_may_run_several_loops() -> None:
-    """One after the other, and in several threads at once. The last cluster to end takes the peers' thread with it."""
+def test_clusters_run_in_several_event_loops_concurrently_and_sequentially() -> None:
+    """The peers' thread exits when the last cluster stops."""
 
     async def main() -> None:
         async with Cluster("a") as cluster:
@@ -69,8 +68,8 @@ def test_a_program_may_run_several_loops() -> None:
 # -- start and shutdown ------------------------------------------------------------------------------------------------
 
 
-def test_start_and_shutdown_work_without_a_block(tmp_path: Path) -> None:
-    """``start`` returns when the cluster can be used, and ``shutdown`` when everything is on disk."""
+def test_start_and_shutdown_work_without_async_with(tmp_path: Path) -> None:
+    """``start`` returns once the cluster is usable, and ``shutdown`` once everything is on disk."""
 
     async def main() -> None:
         for starts in (1, 2):
@@ -87,9 +86,7 @@ def test_start_and_shutdown_work_without_a_block(tmp_path: Path) -> None:
     run(main)
 
 
-def test_run_lasts_as_long_as_the_peer() -> None:
-    """In a task group, a shutdown ends it, and so does a cancellation."""
-
+def test_run_returns_after_shutdown_and_cancelling_it_stops_the_peer() -> None:
     async def main() -> None:
         cluster = Cluster("a")
         async with asyncio.TaskGroup() as group:
@@ -111,9 +108,9 @@ def test_run_lasts_as_long_as_the_peer() -> None:
 
 @pytest.mark.parametrize("turns", [0, slow(2), slow(10), slow(100)])
 @pytest.mark.parametrize("begin", [Cluster.__aenter__, Cluster.start, Cluster.run])
-def test_a_cancelled_start_leaves_no_peer(begin: Callable[[Cluster], object], turns: int, tmp_path: Path) -> None:
-    """The directory is free again."""
-
+def test_a_cancelled_start_releases_the_data_directory(
+    begin: Callable[[Cluster], object], turns: int, tmp_path: Path
+) -> None:
     async def main() -> None:
         cluster = Cluster("a", data_dir=tmp_path)
         starting = asyncio.ensure_future(begin(cluster))  # type: ignore[call-overload]
@@ -131,7 +128,7 @@ def test_a_cancelled_start_leaves_no_peer(begin: Callable[[Cluster], object], tu
 
 
 def test_a_peer_stops_cleanly_if_shutdown_is_forgotten() -> None:
-    """The end of ``asyncio.run`` stops the peer in good order."""
+    """The peer shuts down gracefully when ``asyncio.run`` returns."""
 
     async def main() -> None:
         await Cluster("a").start()
@@ -148,9 +145,7 @@ def joining(network: MemoryNetwork) -> Cluster:
     return Cluster("d", address="memory-d", join=["memory-a"], transport=aio.MemoryTransport(network))
 
 
-def test_a_peer_that_fails_cancels_the_body() -> None:
-    """The block raises the error of the peer."""
-
+def test_a_peer_failure_cancels_the_async_with_block_and_is_raised_from_it() -> None:
     async def main() -> None:
         network = MemoryNetwork()
         async with three_peers(network) as [first, *_]:
@@ -167,7 +162,7 @@ def test_a_peer_that_fails_cancels_the_body() -> None:
 
 @pytest.mark.portable
 def test_a_peer_that_fails_after_start_is_logged() -> None:
-    """``run`` and ``shutdown`` raise its error."""
+    """``run`` and ``shutdown`` also raise the peer's error."""
 
     async def main() -> None:
         network = MemoryNetwork()
@@ -191,7 +186,7 @@ def test_a_peer_that_fails_after_start_is_logged() -> None:
 
 @pytest.mark.parametrize("busy", [False, slow(True)], ids=["sleeping", "computing"])
 def test_a_blocked_loop_does_not_stop_the_peer(busy: bool) -> None:
-    """While a program blocks its loop, its peers commit what other processes put."""
+    """While the application blocks its event loop, its peers still commit another member's writes."""
 
     async def main() -> None:
         network = MemoryNetwork()
@@ -216,8 +211,8 @@ def test_a_blocked_loop_does_not_stop_the_peer(busy: bool) -> None:
 # -- the wrong world ---------------------------------------------------------------------------------------------------
 
 
-def test_calls_of_trio_name_the_api_for_asyncio() -> None:
-    """A cluster, a recipe and a gateway of ``replikv`` refuse to work with asyncio."""
+def test_using_the_trio_api_on_asyncio_raises_an_error_that_points_to_replikv_aio() -> None:
+    """This applies to clusters, recipes and the gateway. Starting a blocking cluster gets the same advice."""
 
     async def main() -> None:
         with pytest.raises(WrongThreadError, match=r"import everything from replikv\.aio"):
@@ -244,8 +239,10 @@ def test_calls_of_trio_name_the_api_for_asyncio() -> None:
     run(main)
 
 
-async def test_calls_for_asyncio_name_the_api_for_trio(autojump_clock: trio.abc.Clock) -> None:
-    """``replikv.aio`` refuses to work in trio, and with objects of ``replikv``."""
+async def test_using_the_asyncio_api_on_trio_raises_an_error_that_points_to_replikv(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    """``replikv.aio`` also rejects a store or cluster from the trio API."""
     with pytest.raises(WrongThreadError, match="import everything from replikv,"):
         async with Cluster("a"):
             pass
@@ -258,8 +255,8 @@ async def test_calls_for_asyncio_name_the_api_for_trio(autojump_clock: trio.abc.
             EtcdGateway(cluster)  # type: ignore[arg-type]
 
 
-def test_another_loop_is_refused() -> None:
-    """A cluster belongs to the loop in which it was opened. Plain reads work everywhere."""
+def test_a_write_from_a_different_event_loop_raises_wrong_thread_error() -> None:
+    """A cluster belongs to the loop in which it was opened. Local reads work from any loop."""
 
     async def main() -> None:
         async with Cluster("a") as cluster:
@@ -278,9 +275,7 @@ def test_another_loop_is_refused() -> None:
 # -- clients of etcd ---------------------------------------------------------------------------------------------------
 
 
-def test_the_gateway_runs_beside_the_cluster() -> None:
-    """As a block, and as a task."""
-
+def test_the_gateway_runs_as_a_context_manager_or_as_a_task() -> None:
     async def main() -> None:
         [port] = free_ports(1)
         async with Cluster("a") as cluster:

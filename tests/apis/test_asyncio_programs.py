@@ -1,4 +1,4 @@
-"""A program that is written for trio works on asyncio when only its imports and its loop are changed."""
+"""A trio program works on asyncio after changing only its imports and its event loop."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ CHANGES = {
 
 
 def test_the_quickstart_works_on_asyncio(tmp_path: Path) -> None:
-    """It prints the same lines."""
+    """It prints the same lines as on trio."""
     name = "quickstart.py"
     program = (EXAMPLES / name).read_text("utf-8")
     for written, instead in CHANGES.items():

@@ -21,8 +21,7 @@ from replikv.aio import Cluster
 name: contextvars.ContextVar[str] = contextvars.ContextVar("name")
 
 
-def test_a_watch_gives_every_change_in_order() -> None:
-    """Also when its steps are cancelled all the time, and when many changes come at once."""
+def test_a_watch_yields_every_change_in_order_despite_cancellations_and_bursts() -> None:
     timeout_s = 0.0005 + time.get_clock_info("monotonic").resolution  # asyncio treats anything shorter as zero
 
     async def main() -> None:
@@ -70,9 +69,7 @@ def test_a_slow_reader_gets_the_revision_to_resume_from() -> None:
     run(main)
 
 
-def test_a_watch_without_a_block_ends_when_the_loop_is_left() -> None:
-    """``break`` out of ``async for`` leaves no watch behind."""
-
+def test_breaking_out_of_async_for_closes_a_watch_used_without_async_with() -> None:
     async def main() -> None:
         async with Cluster("a") as cluster:
             await cluster.store.put("key", 1)
@@ -86,8 +83,8 @@ def test_a_watch_without_a_block_ends_when_the_loop_is_left() -> None:
     run(main)
 
 
-def test_the_first_step_of_a_watch_may_be_cancelled() -> None:
-    """The next step opens the watch, or goes on with it."""
+def test_cancelling_the_first_read_of_a_watch_loses_no_change() -> None:
+    """The next read opens the watch, or continues it if it is already open."""
 
     async def main() -> None:
         async with Cluster("a") as cluster:
@@ -105,8 +102,8 @@ def test_the_first_step_of_a_watch_may_be_cancelled() -> None:
     run(main)
 
 
-def test_a_watch_that_is_left_gives_nothing_more() -> None:
-    """Neither does a reader that waits: it gets trio's ClosedResourceError, as in trio."""
+def test_pending_and_later_reads_of_a_closed_watch_raise_closed_resource_error() -> None:
+    """The exception is trio's, as in the trio API."""
 
     async def main() -> None:
         async with Cluster("a") as cluster:
@@ -122,7 +119,7 @@ def test_a_watch_that_is_left_gives_nothing_more() -> None:
 
 
 def test_a_value_of_the_wrong_type_raises_schema_error() -> None:
-    """Without ``on_error``, the step raises SchemaError, and the next one goes on."""
+    """Without ``on_error``, that read raises SchemaError, and the next read continues with the following change."""
 
     @dataclasses.dataclass
     class User:
@@ -145,8 +142,8 @@ def test_a_value_of_the_wrong_type_raises_schema_error() -> None:
     run(main)
 
 
-def test_callbacks_run_in_the_loop_of_the_caller() -> None:
-    """They have its thread and its context variables, and may be plain or async functions."""
+def test_callbacks_run_in_the_subscribers_event_loop() -> None:
+    """Both sync and async callbacks get the subscriber's thread and context variables."""
 
     async def main() -> None:
         async with Cluster("a") as cluster:
@@ -175,8 +172,8 @@ def test_callbacks_run_in_the_loop_of_the_caller() -> None:
     run(main)
 
 
-def test_a_transaction_has_the_context_of_its_caller() -> None:
-    """Its function runs in the peers' thread."""
+def test_a_transaction_sees_its_callers_context_variables() -> None:
+    """The transaction function nevertheless runs in the peers' thread."""
 
     async def main() -> None:
         async with Cluster("a") as cluster:
@@ -204,8 +201,8 @@ async def cancel_itself(change: Change) -> None:
 
 
 @pytest.mark.parametrize("callback", [raise_error, raise_later, cancel_itself])
-def test_a_failing_callback_does_not_affect_others(callback: Callable[[Change], object]) -> None:
-    """The next change comes, others get theirs, and ``on_error`` is told of errors."""
+def test_a_failing_callback_still_receives_later_changes(callback: Callable[[Change], object]) -> None:
+    """Its exceptions are passed to ``on_error``."""
 
     async def main() -> None:
         async with Cluster("a") as cluster:
@@ -258,7 +255,7 @@ def test_an_error_is_reported_without_waiting_for_the_next_change():
 
 
 def test_a_slow_callback_does_not_delay_others() -> None:
-    """Its own calls come one at a time. Its end is awaited when the cluster closes."""
+    """When the cluster closes, it waits for the slow callback to finish its cleanup."""
 
     async def main() -> None:
         ended = False
@@ -307,8 +304,8 @@ def test_a_callback_may_cancel_its_subscription() -> None:
 
 
 @pytest.mark.parametrize("stop", ["shutdown", "task"])
-def test_a_callback_may_end_its_cluster(stop: str) -> None:
-    """The callback is cancelled, as all that the cluster runs."""
+def test_a_callback_can_shut_down_its_cluster(stop: str) -> None:
+    """The callback is cancelled, like everything else that the cluster runs."""
 
     async def main() -> None:
         cluster = Cluster("a")
@@ -329,8 +326,8 @@ def test_a_callback_may_end_its_cluster(stop: str) -> None:
     run(main)
 
 
-def test_a_batch_of_changes_survives_an_error_and_ends_with_its_subscription() -> None:
-    """The changes of one update reach the loop together, and so share a task until a call fails."""
+def test_delivery_of_a_batch_continues_after_an_error_and_stops_on_cancel() -> None:
+    """The changes of one update reach the event loop together, so they share a task until a callback fails."""
 
     async def main() -> None:
         async with Cluster("a") as cluster:

@@ -1,4 +1,4 @@
-"""Every method of ``replikv.blocking`` answers as its counterpart on trio does."""
+"""Every method of ``replikv.blocking`` behaves like its trio counterpart."""
 
 from __future__ import annotations
 
@@ -358,7 +358,9 @@ def use_gateway(cluster: Cluster) -> None:
 
 @pytest.mark.completeness(last_assertion=True)
 def test_every_public_method_can_be_called(tmp_path: Path) -> None:
-    """Each use runs without an error, and the operation table supplies a call of every other public function."""
+    """Each ``use_*`` function runs without an error, and the operation table supplies a call of every other public
+    function.
+    """
     called: set[CodeType] = set()
 
     def note(frame: FrameType, event: str, argument: object) -> None:

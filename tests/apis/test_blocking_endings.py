@@ -1,4 +1,4 @@
-"""Programs on threads end cleanly: by Ctrl-C anywhere, on a signal, and without closing their cluster."""
+"""Threaded programs exit cleanly on Ctrl-C at any point, on a signal, and if they never close their cluster."""
 
 from __future__ import annotations
 
@@ -63,8 +63,8 @@ with Cluster("a") as cluster:
 
 
 @pytest.mark.portable
-def test_a_watch_that_is_still_referenced_does_not_delay_the_end() -> None:
-    """The watch was not closed, and a global variable refers to it until the interpreter ends."""
+def test_an_unclosed_watch_does_not_delay_interpreter_exit() -> None:
+    """A global variable refers to the watch until the interpreter exits."""
     command = [sys.executable, "-u", "-c", WATCHING]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         try:
@@ -89,7 +89,7 @@ thread.start()
 
 
 @pytest.mark.slow
-def test_a_daemon_thread_that_waits_for_changes_prints_no_error_at_the_end() -> None:
+def test_a_daemon_thread_waiting_for_changes_prints_no_error_at_exit() -> None:
     command = [sys.executable, "-c", WATCHING_IN_A_DAEMON]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
     assert ("", 0) == (ended.stderr, ended.returncode)
@@ -98,8 +98,8 @@ def test_a_daemon_thread_that_waits_for_changes_prints_no_error_at_the_end() -> 
 @pytest.mark.fast_cases(first=0)
 @pytest.mark.slow_cases(first=1)
 @pytest.mark.parametrize("program", ["wait_in_a_call", slow("wait_to_enter"), slow("work_in_a_body"), slow("leave")])
-def test_control_c_ends_a_program_wherever_it_is(program: str, cluster: Cluster) -> None:
-    """It ends by KeyboardInterrupt alone. Its locks are released at once."""
+def test_ctrl_c_exits_the_program_at_any_point_and_releases_its_locks(program: str, cluster: Cluster) -> None:
+    """KeyboardInterrupt is the only exception in the output."""
     code, _, errors = end(cluster, program, signal.SIGINT)
     assert INTERRUPTED == code, errors
     assert "KeyboardInterrupt" == errors.splitlines()[-1]
@@ -108,15 +108,17 @@ def test_control_c_ends_a_program_wherever_it_is(program: str, cluster: Cluster)
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, slow(signal.SIGINT)])
-def test_stop_on_signal_ends_the_block_without_an_error(number: int, cluster: Cluster) -> None:
-    """The program continues after the block, and its lock is released."""
+def test_stop_on_signal_exits_its_with_block_without_an_error(number: int, cluster: Cluster) -> None:
+    """The program continues after the ``with`` block, and its lock is released."""
     assert (0, "stopped\n", "") == end(cluster, "stop", number)
     assert [] == left_behind(cluster)
 
 
 @pytest.mark.fast_cases(first=0)
 @pytest.mark.parametrize(("program", "expected"), [("forget", 0), slow("leave_by_exit", 3), slow("fail", 1)])
-def test_a_program_that_does_not_close_its_cluster_ends_in_order(program: str, expected: int, cluster: Cluster) -> None:
+def test_a_program_that_never_closes_its_cluster_shuts_down_gracefully(
+    program: str, expected: int, cluster: Cluster
+) -> None:
     """Its peer releases the lock that the program still holds."""
     code, _, errors = end(cluster, program)
     assert expected == code, errors
@@ -124,8 +126,8 @@ def test_a_program_that_does_not_close_its_cluster_ends_in_order(program: str, e
     assert [] == left_behind(cluster)
 
 
-def test_a_signal_ends_the_block_although_the_body_has_swallowed_one() -> None:
-    """While the block is being left, further signals have no effect."""
+def test_stop_on_signal_handles_a_second_signal_if_the_first_was_swallowed() -> None:
+    """Further signals are ignored while the ``with`` block is unwinding."""
     steps = []
     with stop_on_signal():
         with contextlib.suppress(BaseException):

@@ -1,4 +1,4 @@
-"""The map of ``replikv.blocking`` is a MutableMapping: it does what a dict does."""
+"""The map of ``replikv.blocking`` is a MutableMapping that behaves like a dict."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def cluster() -> Iterator[Cluster]:
 
 @pytest.mark.parametrize("kind", ["whole", "scoped", "typed"])
 def test_a_map_behaves_like_a_dict(kind: str, cluster: Cluster) -> None:
-    """Each method has the result or the exception of a dict's, and leaves the same behind."""
+    """Each method returns or raises what a dict's would, and leaves the same contents."""
     cluster.store.clear()
     ours: Any = {
         "whole": cluster.store,
@@ -46,8 +46,8 @@ def test_a_map_behaves_like_a_dict(kind: str, cluster: Cluster) -> None:
         assert plain == dict(ours.items()), f"step {number}"
 
 
-def test_a_map_is_not_pickled_or_copied(cluster: Cluster) -> None:
-    """The error says to pass plain data. That also works with json."""
+def test_pickling_or_copying_a_map_raises_type_error(cluster: Cluster) -> None:
+    """The error suggests passing plain data, which can also be serialized as JSON."""
     cluster.store["a"] = 1
     for attempt in (pickle.dumps, copy.copy, copy.deepcopy):
         for thing in (cluster, cluster.store, cluster.store.typed("typed/", Flag)):
@@ -57,7 +57,7 @@ def test_a_map_is_not_pickled_or_copied(cluster: Cluster) -> None:
 
 
 def test_an_update_is_atomic_and_has_a_revision(cluster: Cluster) -> None:
-    """All of its changes share the revision, and a value that cannot be stored changes nothing."""
+    """All changes share one revision. If any value cannot be encoded, nothing is changed."""
     store = cluster.store
     revision = store.update([("a", 1)], b=2)
     assert [revision, revision] == [store.entry(key).mod_revision for key in "ab"]
@@ -71,7 +71,7 @@ KEYS, READERS = 200, 3
 
 @pytest.mark.portable
 def test_a_scan_sees_one_revision_from_every_thread(cluster: Cluster) -> None:
-    """The peer replaces all keys at once, again and again, while threads read them."""
+    """Threads scan the map while transactions repeatedly replace all of its keys."""
     store = cluster.store.scoped("scan/")
     store.update({f"{number:04}": 0 for number in range(KEYS)})
     begun = threading.Barrier(READERS + 1)

@@ -1,4 +1,4 @@
-"""Many threads use one cluster of ``replikv.blocking``: their calls, blocks, timeouts and callbacks."""
+"""Many threads share one ``replikv.blocking`` cluster: calls, context managers, timeouts and callbacks."""
 # ruff: noqa: PT012  # a whole block raises
 
 from __future__ import annotations
@@ -52,8 +52,7 @@ def disk() -> FailingDisk:
     return FailingDisk()
 
 
-def test_fifty_threads_use_one_cluster(cluster: Cluster) -> None:
-    """No increment is lost, and each thread reads its own writes."""
+def test_fifty_threads_lose_no_increments_and_read_their_own_writes(cluster: Cluster) -> None:
     together = threading.Barrier(50)
 
     def work(number: int) -> None:
@@ -69,7 +68,7 @@ def test_fifty_threads_use_one_cluster(cluster: Cluster) -> None:
 
 
 def test_one_thread_holds_a_lock_at_a_time(cluster: Cluster) -> None:
-    """They share the object. A thread that enters it twice gets a RuntimeError, and still holds the lock."""
+    """The threads share one Lock object. A thread that re-enters it gets a RuntimeError, and still holds the lock."""
     lock = Lock(cluster.store, "shared")
     inside: list[int] = []
 
@@ -90,7 +89,7 @@ def test_one_thread_holds_a_lock_at_a_time(cluster: Cluster) -> None:
 
 
 def test_a_thread_is_notified_when_it_loses_leadership(cluster: Cluster) -> None:
-    """``lost`` is set, and the end of the block raises the reason, unless the body raises an error of its own."""
+    """``lost`` is set, and exiting the ``with`` block raises the reason, unless the block raises its own exception."""
     with pytest.raises(LeaseExpiredError), cluster.leading("job") as leadership:
         assert not leadership.lost.is_set()
         del cluster.store[leadership.key]
@@ -101,8 +100,8 @@ def test_a_thread_is_notified_when_it_loses_leadership(cluster: Cluster) -> None
         raise ZeroDivisionError
 
 
-def test_waiting_ends_after_its_timeout(cluster: Cluster) -> None:
-    """This holds for calls, blocks and steps of iterators. Nothing is left behind, and a watch can continue."""
+def test_waits_raise_timeout_error_after_timeout_s(cluster: Cluster) -> None:
+    """This applies to calls, context managers and iterators. No lease leaks, and a new watch still works."""
     store = cluster.store.scoped("timeouts/")
     watch = store.watch(timeout_s=0.01)
     with Lock(store, "held"):
@@ -126,7 +125,7 @@ def test_waiting_ends_after_its_timeout(cluster: Cluster) -> None:
 
 
 def test_callbacks_run_in_threads_of_their_own(cluster: Cluster) -> None:
-    """They may use the cluster. One that raises is told to ``on_error``, and gets the next change."""
+    """They may use the cluster. If a callback raises, ``on_error`` is called and the next change is still delivered."""
     store = cluster.store.scoped("callbacks/")
     errors: list[Exception] = []
     done = threading.Event()
@@ -153,7 +152,7 @@ def test_callbacks_run_in_threads_of_their_own(cluster: Cluster) -> None:
 
 
 def test_a_callback_may_close_its_cluster() -> None:
-    """``close`` returns in the callback."""
+    """``close`` returns inside the callback instead of deadlocking."""
     closed = threading.Event()
     cluster = Cluster("b")
     cluster.start()
@@ -164,8 +163,10 @@ def test_a_callback_may_close_its_cluster() -> None:
         cluster.store.get("stop")
 
 
-def test_closing_ends_the_waits_of_all_threads() -> None:
-    """A thread that holds a lock is told, and the cluster waits for the end of its block."""
+def test_closing_the_cluster_wakes_all_waiting_threads() -> None:
+    """A thread that holds a lock is notified through ``lost``, and the cluster waits for it to exit its
+    ``with`` block.
+    """
     cluster = Cluster("b")
     cluster.start()
     store = cluster.store
@@ -196,10 +197,10 @@ def test_closing_ends_the_waits_of_all_threads() -> None:
 
 
 @pytest.mark.parametrize("workers", [False, True])
-def test_a_failed_peer_is_named_by_every_call(workers: bool, disk: FailingDisk, tmp_path: Path) -> None:
-    """In a program that uses ``start()``, no block raises the error of the disk. ``close()`` raises it.
+def test_every_call_reports_the_cause_after_the_peer_fails(workers: bool, disk: FailingDisk, tmp_path: Path) -> None:
+    """With ``start()`` there is no ``with`` block to raise the storage error, so ``close()`` raises it.
 
-    Threads that use no call can wait for the event ``lost``. With ``workers``, the disk is that of the machine's peer.
+    Threads that make no calls can wait for the ``lost`` event. With ``workers``, the disk of the host's peer fails.
     """
     network = MemoryTransport(MemoryNetwork())
 
@@ -231,7 +232,7 @@ def test_a_failed_peer_is_named_by_every_call(workers: bool, disk: FailingDisk, 
 
 
 def test_calls_in_an_event_loop_say_which_api_to_import(cluster: Cluster) -> None:
-    """They would stop the loop. Plain reads work there, and a refused ``close`` closes nothing."""
+    """Blocking calls would stall the loop. Local reads work there, and a rejected ``close`` leaves the cluster open."""
     store = cluster.store
     store["plain"] = 1
 
@@ -251,8 +252,7 @@ def test_calls_in_an_event_loop_say_which_api_to_import(cluster: Cluster) -> Non
     assert 1 == store.get("plain")
 
 
-def test_a_cluster_runs_in_a_thread_until_another_one_ends_it() -> None:
-    """``run`` returns after ``shutdown``, and raises the error of a peer that fails."""
+def test_run_blocks_its_thread_until_another_thread_calls_shutdown() -> None:
     cluster = Cluster("b")
     with ThreadPoolExecutor(1) as pool:
         running = pool.submit(cluster.run)
@@ -272,8 +272,8 @@ class Interruption(BaseException):
 
 @pytest.mark.slow
 @pytest.mark.posix("sends a signal to one thread")
-def test_an_interruption_at_any_moment_leaves_nothing_behind(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The signal comes at random moments of calls and blocks. Afterwards no lease is left, and the cluster works."""
+def test_an_interrupt_at_any_moment_leaks_no_lease(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The signal arrives at random points in calls and context managers, and the cluster remains usable."""
     store = cluster.store.scoped("interrupted/")
     queue = Queue(store, "queue", retry_after_s=0)
     random_s = random.Random(1)

@@ -13,7 +13,7 @@ from replikv import ClusterClosedError, StorageError, WrongThreadError, aio, blo
 from replikv.aio.recipes import Schedule
 
 
-def test_each_api_leads_back_to_the_other():
+def test_the_blocking_and_aio_properties_round_trip():
     on_asyncio, on_threads = aio.Cluster("a"), blocking.Cluster("a")
     assert (blocking.Cluster, aio.Cluster) == (type(on_asyncio.blocking), type(on_threads.aio))
     assert on_asyncio.blocking.aio is on_asyncio
@@ -23,7 +23,7 @@ def test_each_api_leads_back_to_the_other():
             unstarted.store["key"]
 
 
-def test_a_plain_endpoint_takes_a_lock_and_writes_in_every_lifespan():
+def test_sync_and_async_fastapi_endpoints_share_a_cluster_across_lifespans():
     cluster = aio.Cluster("a")
     app = FastAPI(lifespan=cluster.lifespan)
 

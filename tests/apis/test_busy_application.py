@@ -1,4 +1,4 @@
-"""An application that computes, with a short system call after each row, keeps its leases."""
+"""A CPU-bound application that makes a short system call after each row keeps its leases."""
 
 import asyncio
 import dataclasses
@@ -40,7 +40,7 @@ ROWS = [0.001, *(pytest.param(row_s, marks=pytest.mark.slow) for row_s in (0.000
 @pytest.mark.portable
 @pytest.mark.parametrize("row_s", ROWS)
 def test_a_job_that_never_calls_replikv_keeps_its_leadership(row_s):
-    """It works for longer than the lease lasts without a renewal."""
+    """The job runs for the whole TTL, so the lease must be renewed in the background."""
     with blocking.Cluster("a") as cluster, cluster.leading("job", ttl_s=TTL_S) as leadership:
         end = time.monotonic() + TTL_S
         while time.monotonic() < end:
@@ -52,7 +52,7 @@ def test_a_job_that_never_calls_replikv_keeps_its_leadership(row_s):
 @pytest.mark.slow_cases(first=2)
 @pytest.mark.parametrize("row_s", ROWS)
 def test_a_busy_event_loop_keeps_its_leadership(row_s):
-    """Each turn of the loop releases the interpreter lock for a moment."""
+    """Each iteration of the event loop briefly releases the GIL."""
 
     async def main():
         async with aio.Cluster("a") as cluster, cluster.leading("job", ttl_s=TTL_S) as leadership:
@@ -66,7 +66,7 @@ def test_a_busy_event_loop_keeps_its_leadership(row_s):
 
 
 def test_the_switch_interval_is_short_only_while_a_lease_is_held():
-    """An interval that the application sets meanwhile stays."""
+    """An interval that the application sets in the meantime is preserved."""
     with blocking.Cluster("a") as cluster:
         with cluster.store.lease():
             assert sys.getswitchinterval() <= 0.0002
@@ -78,7 +78,7 @@ def test_the_switch_interval_is_short_only_while_a_lease_is_held():
 
 
 def test_the_switch_interval_is_short_while_settings_are_bound():
-    """A job that reads only their attributes gives the peer no turn."""
+    """A job that only reads their attributes never yields the GIL to the peer voluntarily."""
     with blocking.Cluster("a") as cluster:
         cluster.bind("settings/", dataclasses.make_dataclass("Shop", [("discount", int)])(0))
         wait_for_interval(0.0002)
@@ -86,8 +86,8 @@ def test_the_switch_interval_is_short_while_settings_are_bound():
 
 
 @pytest.mark.slow
-def test_a_job_that_reads_sees_changes_although_the_interval_must_stay():
-    """Its reads give the peer turns, in which the lease of a key expires."""
+def test_a_busy_reader_sees_changes_without_a_shortened_switch_interval():
+    """Its reads yield the GIL to the peer, which can then expire the key's lease."""
     with blocking.Cluster("a", settings=Settings(shorten_switch_interval=False)) as cluster:
         store = cluster.store
         with store.lease():

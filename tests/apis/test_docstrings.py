@@ -93,7 +93,7 @@ def test_every_public_member_has_a_real_docstring(api):
 
 
 @each_api
-def test_no_docstring_uses_the_words_of_another_api(api):
+def test_no_docstring_uses_another_apis_terminology(api):
     found = {name: re.findall(FOREIGN_WORDS[api], text, re.IGNORECASE) for name, text in docstrings(api).items()}
     assert {name: words for name, words in found.items() if words} == {}
 
@@ -181,7 +181,7 @@ def test_generation_fails_when_a_replacement_no_longer_matches(monkeypatch):
         list(generator.modules())
 
 
-def test_generation_fails_when_a_foreign_word_remains(monkeypatch):
+def test_generation_fails_when_another_apis_terminology_remains(monkeypatch):
     monkeypatch.setattr(replikv.Store.delete, "__doc__", "Delete a key. Remember to await the result.")
     with pytest.raises(api_docstrings.DocstringError, match=r"threads docstring of Store\.delete contains 'await'"):
         list(generator.modules())

@@ -1,4 +1,4 @@
-"""``sys.exit()`` in a callback does what it does in any task or thread of the program, and is logged."""
+"""``sys.exit()`` in a callback behaves as it would in any other task or thread, and is logged."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ def subscribe(store: Any, where: str, error: BaseException, tell: Any = lambda _
 
 
 @pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt, Abort])
-def test_on_trio_an_exit_leaves_the_block(
+def test_on_trio_an_exit_in_a_callback_propagates_out_of_the_cluster(
     where: str, kind: type[BaseException], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The exception is not wrapped, so the process has its exit code."""
+    """The exception is not wrapped in a group, so the process exits with the requested code."""
 
     async def main() -> None:
         async with Cluster("a") as cluster:
@@ -53,10 +53,10 @@ def test_on_trio_an_exit_leaves_the_block(
 
 
 @pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt])
-def test_on_asyncio_an_exit_ends_the_loop(
+def test_on_asyncio_an_exit_in_a_callback_stops_the_event_loop(
     where: str, kind: type[BaseException], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The cluster is closed, and asyncio reports no lost exception."""
+    """The cluster is closed, and asyncio does not log an exception that was never retrieved."""
     cluster = aio.Cluster("a")
 
     async def main() -> None:
@@ -73,8 +73,10 @@ def test_on_asyncio_an_exit_ends_the_loop(
     assert "never retrieved" not in caplog.text
 
 
-def test_on_asyncio_other_exceptions_end_one_call(where: str, caplog: pytest.LogCaptureFixture) -> None:
-    """The next change is delivered."""
+def test_on_asyncio_other_base_exceptions_abort_only_the_current_callback(
+    where: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The next change is still delivered."""
     error = Abort()
 
     async def main() -> list[object]:
@@ -89,10 +91,10 @@ def test_on_asyncio_other_exceptions_end_one_call(where: str, caplog: pytest.Log
 
 
 @pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt, GeneratorExit, asyncio.CancelledError, Abort])
-def test_on_threads_an_exit_ends_one_call(
+def test_on_threads_an_exit_aborts_only_the_current_callback(
     where: str, kind: type[BaseException], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The peer and the subscription continue, and the log says how to end a program."""
+    """The peer and the subscription keep running, and the log explains how to exit the program."""
     error = kind()
     told: queue.Queue[object] = queue.Queue()
     with blocking.Cluster("a") as cluster:

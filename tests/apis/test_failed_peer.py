@@ -1,4 +1,4 @@
-"""A program that keeps running after its peer has failed is told about it."""
+"""A program that keeps running after its peer fails is notified of the failure."""
 
 import asyncio
 import contextlib
@@ -81,7 +81,7 @@ def ignore(change):
 
 @pytest.mark.fast_cases("block")
 @pytest.mark.parametrize("enter", [pytest.param(lambda cluster: cluster, id="block"), started, nested])
-def test_on_threads_it_is_logged_and_passed_to_each_open_subscription_once(joining, logged, signals, enter):
+def test_on_threads_a_failure_is_logged_and_passed_once_to_each_open_subscription(joining, logged, signals, enter):
     cluster, plain, typed, cancelled, ended = joining(blocking), [], [], [], []
     with pytest.raises(RemovedError) as raised, enter(cluster):  # noqa: PT012
         cluster.store.subscribe(ignore)
@@ -149,7 +149,7 @@ def test_on_error_is_not_called_while_the_callback_is_finishing(joining):
 
 
 @pytest.mark.slow
-def test_an_on_error_that_hangs_blocks_neither_another_nor_the_exit(joining):
+def test_a_hanging_on_error_blocks_neither_other_handlers_nor_shutdown(joining):
     cluster, released, errors = joining(blocking), threading.Event(), []
     with pytest.raises(RemovedError) as raised, cluster:  # noqa: PT012
         cluster.store.subscribe(ignore, on_error=lambda _: released.wait())
@@ -162,7 +162,9 @@ def test_an_on_error_that_hangs_blocks_neither_another_nor_the_exit(joining):
 
 @pytest.mark.fast_cases("start-1")
 @pytest.mark.parametrize(("form", "lines"), [("block", 0), ("start", 1), ("both", 1), ("lifespan", 1)])
-def test_on_asyncio_it_is_logged_unless_it_only_cancels_a_block(joining, logged, signals, caplog, form, lines):
+def test_on_asyncio_a_failure_is_logged_unless_only_async_with_is_using_the_cluster(
+    joining, logged, signals, caplog, form, lines
+):
     errors = []
 
     async def on_error(error):

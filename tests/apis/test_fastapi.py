@@ -88,8 +88,9 @@ def service(tmp_path: Path) -> Iterator[Service]:
 @pytest.mark.slow
 @pytest.mark.posix("stops servers with SIGTERM")
 def test_flags_survive_kills_and_restarts(service: Service) -> None:
-    """A flag that is changed through one process is read by all. The leader is killed, and the others go on. A clean
-    stop of all loses nothing. A process whose peer fails ends."""
+    """A flag that is changed through one process is visible in all of them. The others keep working after the leader is
+    killed, and a graceful stop of all processes loses nothing. A process exits if its peer fails.
+    """
     service.start("a", "b", "c")
     service.request("a", "PUT", "/flags/one", json=1)
     for name in "abc":

@@ -1,4 +1,4 @@
-"""Forked children of programs on asyncio and on threads."""
+"""Forked children of asyncio and threaded programs."""
 
 from __future__ import annotations
 
@@ -42,24 +42,24 @@ def run(api: str, program: str) -> str:
 @pytest.mark.parametrize("api", ["aio", "blocking"])
 @pytest.mark.completeness
 def test_every_call_in_a_forked_child_raises_with_advice(api: str) -> None:
-    """This includes plain reads, and blocks, watches and recipes that were made before the fork."""
+    """This includes local reads, and context managers, watches and recipes that were created before the fork."""
     assert set() == without_missing_rows(run(api, "calls").split()) - SILENT
 
 
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("api", ["aio", "blocking"])
 def test_a_cluster_made_before_the_fork_starts_in_each_child(api: str) -> None:
-    """One that was started before the fork refuses to start in a child."""
+    """A cluster that was already started before the fork refuses to start in a child."""
     assert "True\n" == run(api, "made_before")
 
 
 @pytest.mark.slow
-def test_a_child_leaves_the_blocks_of_its_parent() -> None:
-    """It ends by its own exception, and the parent still holds its lock."""
+def test_a_child_that_exits_inherited_with_blocks_does_not_release_the_parents_lock() -> None:
+    """The child exits with its own exit code."""
     assert "3 True\n" == run("blocking", "leave")
 
 
 @pytest.mark.slow
-def test_a_fork_at_any_moment_blocks_no_child() -> None:
-    """Threads of the parent may hold any lock during the fork: each child starts a cluster of its own."""
+def test_forking_at_any_moment_does_not_deadlock_the_child() -> None:
+    """The parent's threads may hold any lock during the fork. Each child then starts its own cluster."""
     assert "{0}\n" == run("blocking", "busy")

@@ -1,4 +1,4 @@
-"""A map answers the names of other libraries with the call to use."""
+"""Calling a method name from another library on a map raises an error that suggests the replikv equivalent."""
 
 from __future__ import annotations
 
@@ -34,20 +34,19 @@ def maps(request: pytest.FixtureRequest) -> list[Any]:
     return trio.run(enter, Cluster("a")) if request.param == "trio" else asyncio.run(enter(aio.Cluster("a")))
 
 
-def test_the_error_ends_with_the_call_to_use(maps: list[Any]) -> None:
-    """Python adds no wrong guess to it."""
+def test_the_attribute_error_ends_with_the_suggested_call(maps: list[Any]) -> None:
+    """Python does not append a misleading suggestion of its own."""
     for store in maps:
         with pytest.raises(AttributeError) as raised:
             store.set("key", 1)
         assert traceback.format_exception(raised.value)[-1].endswith("'set': use 'store.put(key, value)'\n")
 
 
-def test_the_names_remain_missing(maps: list[Any]) -> None:
-    """Programs that look for a name, mocks and the completion of editors do not find them."""
+def test_hinted_names_are_invisible_to_hasattr_and_dir(maps: list[Any]) -> None:
+    """Feature detection, mocks and editor completion must not find them."""
     for thing in (*maps, *map(type, maps)):
         assert [] == [name for name in HINTS if hasattr(thing, name) or name in dir(thing)]
 
 
 def test_the_map_has_the_suggested_methods(maps: list[Any]) -> None:
-    """No hint leads to another error."""
     assert set() < set(re.findall(r"store\.(\w+)", " ".join(HINTS.values()))) <= set(dir(maps[0]))

@@ -21,7 +21,7 @@ def original(monkeypatch):
     return uvicorn.Server.shutdown
 
 
-def test_a_cluster_starts_and_writes_nothing_until_it_runs_and_then_only_its_data_directory(tmp_path, monkeypatch):
+def test_a_cluster_does_nothing_until_started_and_then_writes_only_its_data_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     threads = set(threading.enumerate())
     cluster = blocking.Cluster.from_env()
@@ -51,7 +51,7 @@ def test_a_lifespan_leaves_uvicorn_alone(api, original):
     asyncio.run(main())
 
 
-def test_a_start_that_outlasts_the_lifespan_needs_the_patch(original):
+def test_uvicorn_is_patched_when_a_started_cluster_outlives_its_lifespan(original):
     cluster = blocking.Cluster("a")
 
     async def main():
@@ -89,7 +89,9 @@ def test_a_forked_child_has_the_original_uvicorn(original):
 
 
 @pytest.mark.posix("sends a signal to one thread")
-def test_a_signal_stops_an_idle_asyncio_loop_even_if_it_does_not_interrupt_the_loops_wait():
+def test_a_signal_received_by_another_thread_stops_an_idle_asyncio_loop():
+    """Such a signal does not interrupt the loop's wait."""
+
     def signal_this_thread():
         time.sleep(0.1)  # until the loop is idle
         signal.pthread_kill(threading.get_ident(), signal.SIGTERM)

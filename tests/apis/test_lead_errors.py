@@ -1,4 +1,4 @@
-"""``lead`` logs the error that ends it, because it often runs in a task that nobody awaits."""
+"""``lead`` logs the exception that stops it, because it often runs in a task that nobody awaits."""
 
 import pytest
 from support.api_drivers import Asyncio, Threads, Trio, driving

@@ -96,7 +96,8 @@ def test_competing_peers_admit_exactly_the_limit(monkeypatch):
 
 
 @every_strategy
-def test_an_admission_is_one_write_and_a_refusal_is_none_if_the_limit_is_known(cluster, clock, strategy):
+def test_an_allowed_hit_writes_once_and_a_rejected_hit_writes_only_in_a_fixed_window(cluster, clock, strategy):
+    """The other strategies know the limit, so they can reject a hit without a write."""
     limiter = limiter_of(cluster, strategy)
     assert [True, True] == [limiter.hit(TWO), limiter.hit(TWO)]
     assert 2 == cluster.store.revision
@@ -130,7 +131,7 @@ def test_a_large_moving_window_stays_small_and_errs_by_at_most_one_percent(clust
 
 
 @every_strategy
-def test_unusual_costs(cluster, clock, strategy):
+def test_zero_and_negative_costs_are_free_and_a_huge_cost_is_rejected(cluster, clock, strategy):
     limiter = limiter_of(cluster, strategy)
     assert [True, True, True, False, False] == [limiter.hit(TWO, cost=cost) for cost in (0, -1, 2, 1, 10**30)]
 
@@ -152,7 +153,7 @@ def test_a_change_of_strategy_starts_a_new_window(cluster, clock):
 
 
 @pytest.mark.portable
-def test_any_key_works_and_stays_hidden(cluster):
+def test_arbitrary_keys_work_and_are_hidden_from_the_application(cluster):
     limiter, store = limiter_of(cluster), cluster.store
     keys = ["", "\0", "?", "\ud800", "\ud801", "\ud83d\ude00", "😀", "token" * 10**5, "token" * 10**5 + "x"]
     keys += map(str, range(300))
@@ -217,13 +218,13 @@ def test_a_partitioned_peer_fails_instead_of_refusing_from_stale_data():
         assert limiter.hit(ONE)
 
 
-def test_the_timeout_does_not_depend_on_the_peers_thread(cluster):
+def test_the_timeout_fires_even_if_the_peers_thread_is_stalled(cluster):
     with stalled(cluster), pytest.raises(TimeoutError, match="timeout_s"):
         limiter_of(cluster, timeout_s=0.05).hit(ONE)
     assert limiter_of(cluster).hit(ONE)
 
 
-def test_a_startup_outlasts_the_call_that_began_it(tmp_path, monkeypatch):
+def test_cluster_startup_continues_after_the_call_that_triggered_it_times_out(tmp_path, monkeypatch):
     members = {node: f"{HOST}:{port}" for node, port in zip("ab", free_ports(2), strict=True)}
     monkeypatch.setenv("REPLIKV_MEMBERS", ",".join(map("=".join, members.items())))
     monkeypatch.setenv("REPLIKV_NODE", "a")
@@ -303,7 +304,7 @@ def fastapi_client(cluster):
 
 
 @pytest.mark.parametrize(("api", "client_of"), [(blocking, flask_client), (aio, fastapi_client)])
-def test_the_documented_limiter_in_isolated_tests_and_with_its_fallback(clock, api, client_of):
+def test_the_documented_limiter_works_in_isolated_tests_and_with_its_fallback(clock, api, client_of):
     client = client_of(cluster := api.Cluster("a"))
     clock.now += 600
     for context in (isolated(cluster), isolated(cluster), contextlib.nullcontext()):
@@ -392,7 +393,7 @@ def test_deducting_a_fractional_cost_exhausts_the_limit(cluster, clock, strategy
 
 
 @pytest.mark.parametrize("strategy", [MOVING, SLIDING])
-def test_a_cost_above_the_limit_takes_nothing(cluster, clock, strategy):
+def test_a_cost_above_the_limit_consumes_nothing(cluster, clock, strategy):
     limiter = limiter_of(cluster, strategy)
     assert [False, True] == [limiter.hit(TWO, cost=2.5), limiter.hit(TWO, cost=2)]
 

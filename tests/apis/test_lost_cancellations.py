@@ -112,7 +112,7 @@ def revoke_run(cluster):
 
 @pytest.mark.parametrize("loss", ["delete", "shutdown"])
 @pytest.mark.parametrize("holder", LEADERSHIPS)
-def test_a_leader_is_cancelled_until_it_ends_and_the_code_after_it_is_not(holder, loss, caplog):
+def test_a_deposed_leader_is_cancelled_repeatedly_but_only_inside_its_with_block(holder, loss, caplog):
     body = Stubborn(loses=3)
 
     async def main():
@@ -323,7 +323,7 @@ def test_a_thread_can_exit_its_block_after_the_cluster_has_restarted():
 
 @pytest.mark.parametrize("stop", ["pause", "revoke", "shutdown"])
 @pytest.mark.parametrize("api", ["asyncio", "threads"])
-def test_an_async_permanent_task_is_cancelled_until_it_ends(api, stop, caplog):
+def test_an_async_permanent_task_is_cancelled_repeatedly_until_it_exits(api, stop, caplog):
     body = Stubborn(loses=3)
     with serving(api, lambda schedule: schedule.forever(name="feed")(body.run)) as cluster:
         assert body.started.wait(30)
@@ -442,7 +442,7 @@ def test_a_jobs_own_loop_cancels_its_other_tasks_before_they_begin_to_clean_up(i
 
 
 @pytest.mark.parametrize("api", ["asyncio", "threads"])
-def test_a_manual_run_of_a_permanent_task_is_cancelled_until_it_ends(api):
+def test_a_manual_run_of_a_permanent_task_is_cancelled_repeatedly_until_it_exits(api):
     body = Stubborn(loses=2)
     package, recipes = (aio, aio_recipes) if api == "asyncio" else (blocking, blocking_recipes)
     cluster = package.Cluster("a", settings=BRIEF)

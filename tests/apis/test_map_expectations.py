@@ -77,7 +77,7 @@ def cluster():
 
 
 @on_every_api
-async def test_a_watch_survives_a_bulk_deletion_unless_it_has_a_buffer(cluster, recipes):
+async def test_a_watch_survives_a_bulk_deletion_unless_its_buffer_is_limited(cluster, recipes):
     users, names = cluster.store.typed("users/", User), [f"{number:04}" for number in range(1500)]
     for part in (names[:1000], names[1000:]):
         await done(users.update((name, User(name)) for name in part))
@@ -141,7 +141,7 @@ async def test_clearing_spares_claims_and_internal_keys(cluster, recipes):
     assert 1 == await done(store.scoped("_replikv/").delete_prefix(""))
 
 
-def test_clear_and_popitem_remove_a_key_whose_number_is_that_of_its_lease(cluster):
+def test_clear_and_popitem_remove_a_key_named_after_its_lease_id(cluster):
     users, lease = cluster.store.typed("users/", User), cluster.store.grant_lease(600)
     for remove in (cluster.store.clear, cluster.store.popitem, users.clear, users.popitem):
         users.put(str(lease), User("Ann"), lease=lease)
@@ -150,7 +150,7 @@ def test_clear_and_popitem_remove_a_key_whose_number_is_that_of_its_lease(cluste
 
 
 @pytest.mark.parametrize(("scope", "prefix"), [("", "locks/"), ("", "locks/x/"), ("locks/x/", "")])
-def test_only_naming_a_lock_breaks_it(cluster, scope, prefix):
+def test_a_lock_survives_clear_but_not_an_explicit_deletion_of_its_prefix(cluster, scope, prefix):
     with pytest.raises(LeaseExpiredError), cluster.lock("x") as held:  # noqa: PT012  # raised on exit
         cluster.store.clear()
         with pytest.raises(KeyError):
@@ -192,7 +192,7 @@ def test_the_registry_lists_the_endpoints_of_etcd_clients(cluster):
 
 
 @on_every_api
-async def test_a_nowait_call_cannot_be_mistaken_for_its_action(cluster, recipes):
+async def test_a_nowait_context_manager_raises_in_bool_and_warns_if_never_entered(cluster, recipes):
     shared, queue = recipes.ReadWriteLock(cluster.store, "x"), recipes.Queue(cluster.store, "x")
     for call in (
         *(cluster.lock("x").acquire_nowait, recipes.Semaphore(cluster.store, "x", 2).acquire_nowait),
@@ -206,7 +206,7 @@ async def test_a_nowait_call_cannot_be_mistaken_for_its_action(cluster, recipes)
 
 
 @on_every_api
-async def test_a_leadership_that_is_tested_but_never_entered_warns(cluster, recipes):
+async def test_a_leadership_that_is_truth_tested_but_never_entered_warns(cluster, recipes):
     for call in (cluster.leading, recipes.Election(cluster.store, "x").campaign):
         with pytest.warns(RuntimeWarning, match="had no effect") as caught:
             bool(call("x"))
@@ -381,7 +381,7 @@ async def test_an_iterator_can_be_read_in_batches(cluster, recipes):
 
 
 @on_every_api
-async def test_a_second_loop_starts_over_or_continues(cluster, recipes):
+async def test_iterating_a_scan_again_restarts_a_view_but_continues_an_iterator(cluster, recipes):
     store = cluster.store
     await done(store.update({"a": 1, "b": 2}))
     for scan in (store.keys, store.items, store.values, store.entries):

@@ -1,4 +1,4 @@
-"""A block may end in another thread, task or loop than it began in."""
+"""A context manager can be exited in a different thread, task or event loop from the one that entered it."""
 
 import asyncio
 import contextlib
@@ -35,7 +35,7 @@ def stacking(block):
 
 @pytest.mark.parametrize("hold", [holding, stacking])
 def test_each_exit_releases_its_own_claim(store, hold):
-    """One thread enters a shared semaphore three times, and another one leaves in another order."""
+    """One thread enters a shared semaphore three times, and another thread exits it in a different order."""
     semaphore = Semaphore(store, "job", 3)
     generators = [hold(semaphore) for _ in range(3)]
     keys = {generator: next(generator).key for generator in generators}
@@ -46,8 +46,8 @@ def test_each_exit_releases_its_own_claim(store, hold):
             assert list(keys.values()) == list(store)
 
 
-def test_a_shared_lock_works_in_a_plain_dependency_of_fastapi(store):
-    """Its pool uses the thread that has entered the lock for other requests."""
+def test_a_shared_lock_works_in_a_sync_fastapi_dependency(store):
+    """FastAPI's thread pool reuses the thread that entered the lock for other requests."""
     lock, app = Lock(store, "orders"), FastAPI()
 
     def exclusive():
@@ -71,8 +71,8 @@ def test_a_shared_lock_works_in_a_plain_dependency_of_fastapi(store):
     assert [] == store.leases()
 
 
-def test_a_body_inside_a_wrapped_lock_cannot_enter_it_again(store):
-    """It would wait for itself."""
+def test_reentering_a_lock_held_through_a_contextmanager_wrapper_raises(store):
+    """It would deadlock."""
     lock = Lock(store, "job")
     with (
         contextlib.contextmanager(holding)(lock),
@@ -83,7 +83,7 @@ def test_a_body_inside_a_wrapped_lock_cannot_enter_it_again(store):
 
 
 def test_a_thread_cannot_wait_for_a_lock_that_its_helper_or_generator_holds(store):
-    """Jobs of an executor may, although they share a thread."""
+    """Separate executor jobs may enter the same object, even though they share a thread."""
     lock, semaphore = Lock(store, "job"), Semaphore(store, "job", 2)
 
     def take(stack):
@@ -103,8 +103,8 @@ def test_a_thread_cannot_wait_for_a_lock_that_its_helper_or_generator_holds(stor
     semaphore.__exit__(None, None, None)
 
 
-def test_a_suspended_async_generator_does_not_disturb_the_end_of_the_cluster():
-    """The task that has entered its lock is not cancelled."""
+def test_a_suspended_async_generator_holding_a_lock_does_not_disturb_shutdown():
+    """The task that entered the lock is not cancelled."""
 
     async def main():
         async def rows():
@@ -119,8 +119,8 @@ def test_a_suspended_async_generator_does_not_disturb_the_end_of_the_cluster():
     run(main)
 
 
-def test_a_block_of_a_thread_may_end_in_an_event_loop(store):
-    """The exit does not wait there."""
+def test_a_blocking_lock_can_be_exited_inside_an_event_loop(store):
+    """There, ``__exit__`` does not wait for the release."""
     generator = holding(Lock(store, "job", ttl_s=600))
     next(generator)
 
@@ -132,8 +132,8 @@ def test_a_block_of_a_thread_may_end_in_an_event_loop(store):
         time.sleep(0.01)
 
 
-def test_an_async_generator_that_is_left_early_releases_its_lock():
-    """The same task can enter the lock again at once."""
+def test_an_abandoned_async_generator_releases_its_lock():
+    """The same task can reacquire the lock immediately."""
 
     async def main():
         async with aio.Cluster("a") as cluster:
@@ -152,8 +152,8 @@ def test_an_async_generator_that_is_left_early_releases_its_lock():
     run(main)
 
 
-def test_a_block_of_asyncio_may_end_in_another_loop():
-    """Fixtures enter in one task, and leave in another."""
+def test_an_asyncio_lock_can_be_exited_in_a_different_event_loop():
+    """Fixtures may enter a context manager in one task and exit it in another."""
 
     async def main():
         cluster = aio.Cluster("a")
@@ -197,6 +197,6 @@ trio.run(main)
 
 
 @pytest.mark.portable
-def test_an_exit_that_trio_refuses_ends_the_lease(tmp_path):
-    """Trio does not let another task leave a cancel scope."""
+def test_on_trio_exiting_from_a_different_task_still_revokes_the_lease(tmp_path):
+    """Trio itself does not allow a different task to exit a cancel scope."""
     assert "[]\n" == run_program(ON_TRIO, tmp_path)

@@ -1,4 +1,4 @@
-"""The faces for asyncio and for threads have the names, arguments and defaults of the one for trio."""
+"""The asyncio and blocking APIs have the same names, arguments and defaults as the trio API."""
 
 from __future__ import annotations
 
@@ -50,8 +50,8 @@ def definitions(text):
     return ast.unparse(tree)
 
 
-def test_the_generated_modules_are_those_of_the_generator():
-    """``python tools/generate_apis.py`` was run after the last change of a signature or docstring."""
+def test_the_generated_modules_are_up_to_date():
+    """Run ``python tools/generate_apis.py`` after changing a signature or docstring."""
     for path, text in generator.modules():
         assert definitions(path.read_text("utf-8")) == definitions(text), path
 
@@ -69,7 +69,7 @@ def parameters(function, *, without=()):
 @pytest.mark.parametrize("name", CLASSES)
 @pytest.mark.completeness
 def test_an_api_has_the_same_names(api, name):
-    """Each public name of trio's class is in the face, and no other, except for those listed above."""
+    """Each class has the same public names as its trio counterpart, except for those in MISSING and ADDED."""
     there, here = public(generator.trio_class(name)), public(api_class(api, name))
     assert there - here == {member for where, cls, member in MISSING if (where, cls) == (api, name)}
     assert here - there == {member for where, cls, member in ADDED if (where, cls) == (api, name)}
@@ -77,8 +77,8 @@ def test_an_api_has_the_same_names(api, name):
 
 @pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize("name", CLASSES)
-def test_a_call_has_the_same_arguments(api, name):
-    """Arguments have the same names, kinds and defaults. Calls of the face for threads also have ``timeout_s``."""
+def test_methods_have_the_same_parameters_as_on_trio(api, name):
+    """Names, kinds and defaults match. Methods of the blocking API also take ``timeout_s``."""
     source, made = generator.trio_class(name), api_class(api, name)
     constructor = {"__init__"} if name in generator.CONSTRUCTED else set()
     for member in sorted(constructor | (public(source) & set(dir(source)))):
@@ -90,8 +90,8 @@ def test_a_call_has_the_same_arguments(api, name):
 
 
 @pytest.mark.parametrize("api", APIS)
-def test_an_api_has_all_public_names(api):
-    """``from replikv.aio import ...`` works for every name that ``replikv`` has, and for the recipes likewise."""
+def test_each_api_exports_every_public_name_of_the_trio_api(api):
+    """This includes the recipes and the etcd package."""
     for package in ("replikv", "replikv.recipes", "replikv.etcd"):
         there = importlib.import_module(package)
         here = importlib.import_module(package.replace("replikv", f"replikv.{api}", 1))
@@ -99,8 +99,8 @@ def test_an_api_has_all_public_names(api):
         assert all(hasattr(here, name) for name in here.__all__)
 
 
-def test_a_recipe_that_the_tool_does_not_know_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise programs on asyncio would get the class for trio."""
+def test_the_generator_fails_on_an_unknown_recipe(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise, asyncio programs would get the trio class."""
     monkeypatch.setattr("replikv.recipes.__all__", [*recipes.__all__, "RateLimiter"])
     with pytest.raises(LookupError, match="does not know the recipes RateLimiter"):
         list(generator.modules())

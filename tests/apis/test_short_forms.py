@@ -1,4 +1,4 @@
-"""``lead``, ``lock``, ``lifespan``, ``put(ttl_s=)`` and ``join=True``, on every face."""
+"""The shortcuts ``lead``, ``lock``, ``lifespan``, ``put(ttl_s=)`` and ``join=True``, on every API."""
 
 import asyncio
 import signal
@@ -12,8 +12,10 @@ from replikv import ConfigurationError, LeaseExpiredError, StorageError, aio, bl
 
 
 @pytest.mark.parametrize("api", [replikv, aio])
-def test_lead_runs_its_function_again_after_a_loss(api):
-    """An error about another lease is the function's own. ``lock`` has the keys of the recipe."""
+def test_lead_runs_its_function_again_after_losing_leadership(api):
+    """A LeaseExpiredError about a different lease propagates to the caller. ``cluster.lock`` uses the same keys as the
+    Lock recipe.
+    """
     tokens, library = [], asyncio if api is aio else trio
     cluster = api.Cluster("a")
 
@@ -38,8 +40,8 @@ def test_lead_runs_its_function_again_after_a_loss(api):
     assert 3 == len(set(tokens))
 
 
-def test_lead_on_threads_ignores_the_result_of_a_function_that_has_lost():
-    """The function returns because of ``lost``."""
+def test_lead_on_threads_ignores_the_result_of_a_function_that_lost_leadership():
+    """The function returned only because ``lost`` was set."""
     tokens = []
 
     def work(leadership):
@@ -61,7 +63,7 @@ def test_lead_on_threads_ignores_the_result_of_a_function_that_has_lost():
 @pytest.mark.parametrize("api", [aio, blocking])
 @pytest.mark.posix("deletes an open file")
 def test_a_failure_in_a_lifespan_stops_the_server(api, tmp_path):
-    """The server handles SIGTERM, and then leaves the lifespan, which raises the error."""
+    """The server handles SIGTERM and then exits the lifespan, which raises the error."""
     told = threading.Event()
 
     async def main():
@@ -80,7 +82,7 @@ def test_a_failure_in_a_lifespan_stops_the_server(api, tmp_path):
 
 
 async def test_a_key_with_a_time_to_live_expires(autojump_clock):
-    """A later put replaces the time."""
+    """A later put replaces the TTL."""
     async with replikv.Cluster("a") as cluster:
         store = cluster.store
         for key, ttl_s in (("short", 6), ("long", 6), ("long", 60)):
@@ -94,6 +96,6 @@ async def test_a_key_with_a_time_to_live_expires(autojump_clock):
 
 
 def test_join_true_needs_members():
-    """It stands for their addresses."""
+    """``join=True`` is shorthand for the addresses in ``members``."""
     with pytest.raises(ConfigurationError, match="join=True"):
         replikv.Cluster("a", join=True)

@@ -75,7 +75,7 @@ def test_the_outcome_of_a_transaction_matches_the_map(resumed, source):
 
 
 @pytest.mark.slow
-def test_the_outcome_of_a_block_exit_says_whether_the_item_was_acknowledged(resumed):
+def test_the_outcome_of_exiting_take_says_whether_the_item_was_acknowledged(resumed):
     def consume():
         with queue.take():
             cluster._caller.peer_loop.call_soon(resumed.wait)
@@ -88,8 +88,8 @@ def test_the_outcome_of_a_block_exit_says_whether_the_item_was_acknowledged(resu
 
 
 @pytest.mark.slow
-def test_calls_that_are_waiting_for_a_quorum_when_the_peer_stalls(resumed):
-    """Reads are safe to repeat. A write's token leads to its command, which the cluster settles."""
+def test_a_stall_fails_pending_reads_as_unavailable_and_gives_a_write_an_outcome_token(resumed):
+    """Reads are safe to retry. The write's token identifies its command, whose outcome the cluster later determines."""
     network, members, settings = MemoryNetwork(), {"a": "a:1", "b": "b:1"}, Settings(request_timeout_s=5.0)
     a, b = (blocking.Cluster(n, members=members, transport=MemoryTransport(network), settings=settings) for n in "ab")
     with a, b, ThreadPoolExecutor(3) as pool:

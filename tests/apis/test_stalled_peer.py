@@ -1,4 +1,4 @@
-"""The promises of both faces hold while the peers' thread does not run."""
+"""The guarantees of the asyncio and blocking APIs hold while the peers' thread is stalled."""
 
 import asyncio
 import contextlib
@@ -51,8 +51,10 @@ def blocks_of(cluster, recipes):
 
 
 @pytest.mark.slow
-def test_a_thread_sees_the_loss_of_each_kind_of_block():
-    """``lost`` is set when the time of the lease is up, the block raises, and an unfinished item stays in its queue."""
+def test_on_threads_every_kind_of_holder_notices_its_lease_expire_during_a_stall():
+    """``lost`` is set when the TTL runs out, exiting the context manager raises, and an unfinished item stays in its
+    queue.
+    """
     with blocking.Cluster("a") as cluster:
         queue = recipes.Queue(cluster.store, "job")
         queue.put("item")
@@ -72,8 +74,8 @@ def test_a_thread_sees_the_loss_of_each_kind_of_block():
         wait_until(lambda: not cluster.store.leases())
 
 
-def test_the_body_of_each_kind_of_block_is_cancelled_on_asyncio():
-    """The block raises, and names the stalled process."""
+def test_on_asyncio_every_kind_of_holder_is_cancelled_during_a_stall():
+    """The context manager raises LeaseExpiredError, whose message mentions the stall."""
 
     async def main():
         inside = []
@@ -97,7 +99,7 @@ def test_the_body_of_each_kind_of_block_is_cancelled_on_asyncio():
 
 @pytest.mark.portable
 def test_scheduled_jobs_notice_a_lost_lease():
-    """An async one is cancelled, and a plain one sees ``lost``."""
+    """An async job is cancelled, and a sync job sees ``lost``."""
     cluster, begun, ended = aio.Cluster("a"), set(), set()
     schedule = aio_recipes.Schedule(cluster, ttl_s=TTL_S)
 
@@ -135,8 +137,8 @@ def check_probes(cluster):
 
 
 @pytest.mark.slow
-def test_time_limits_and_probes_hold_on_threads():
-    """A call that was refused as not applied is never applied, and a watch loses nothing."""
+def test_timeouts_and_health_probes_work_during_a_stall_on_threads():
+    """A write that failed with UnavailableError is never applied, and a watch misses no change."""
     with blocking.Cluster("a", settings=SETTINGS) as cluster:
         store = cluster.store
         with store.watch("key", timeout_s=0.5) as changes:
@@ -171,7 +173,7 @@ def calls_without_a_time_limit(cluster, recipes):
 
 
 @pytest.mark.slow
-def test_calls_without_a_time_limit_outlast_a_stall_on_threads():
+def test_calls_without_a_timeout_survive_a_stall_on_threads():
     with blocking.Cluster("a", settings=SETTINGS) as cluster, ThreadPoolExecutor(5) as pool:
         calls = calls_without_a_time_limit(cluster, recipes)
         with stallable(cluster) as stall:
@@ -185,7 +187,7 @@ def test_calls_without_a_time_limit_outlast_a_stall_on_threads():
 
 
 @pytest.mark.slow
-def test_calls_without_a_time_limit_outlast_a_stall_on_asyncio():
+def test_calls_without_a_timeout_survive_a_stall_on_asyncio():
     async def main():
         async with aio.Cluster("a", settings=SETTINGS) as cluster:
             calls = calls_without_a_time_limit(cluster, aio_recipes)
@@ -202,8 +204,8 @@ def test_calls_without_a_time_limit_outlast_a_stall_on_asyncio():
 
 
 @pytest.mark.portable
-def test_time_limits_and_probes_hold_on_asyncio():
-    """``asyncio.timeout`` ends a call, and so does ``request_timeout_s``."""
+def test_timeouts_and_health_probes_work_during_a_stall_on_asyncio():
+    """Both asyncio's own timeouts and ``request_timeout_s`` abort a call."""
 
     async def main():
         async with aio.Cluster("a", settings=SETTINGS) as cluster:
@@ -222,8 +224,8 @@ def test_time_limits_and_probes_hold_on_asyncio():
     run(main)
 
 
-def test_a_call_that_has_begun_has_an_unknown_outcome():
-    """Its own function holds the peers' thread."""
+def test_a_call_that_stalls_after_it_has_started_raises_outcome_unknown_error():
+    """The transaction's own function blocks the peers' thread."""
     released = threading.Event()
     with blocking.Cluster("a", settings=Settings(request_timeout_s=1.0)) as cluster:
         try:
@@ -241,8 +243,8 @@ def sleep_with_the_gil(seconds):
 
 
 @pytest.mark.portable
-def test_a_function_that_keeps_the_interpreter_lock_is_named():
-    """The first look at ``lost`` after it is right."""
+def test_a_stall_caused_by_holding_the_gil_is_reported():
+    """``lost`` is already set the first time it is checked after the stall."""
     with blocking.Cluster("a") as cluster:
         with pytest.raises(LeaseExpiredError, match=STALL), cluster.leading("job", ttl_s=TTL_S) as leadership:  # noqa: PT012
             sleep_with_the_gil(TTL_S)

@@ -1,4 +1,4 @@
-"""One Cluster object is started many times, and entered while it runs. Errors of a start name their remedy."""
+"""A Cluster object can be restarted, and entered while it is running. Startup errors say how to fix the problem."""
 
 import asyncio
 import contextlib
@@ -37,7 +37,7 @@ class Tally(StateMachine):
 
 
 @pytest.mark.parametrize("workers", [False, True])
-def test_each_start_continues_with_the_data(tmp_path, workers):
+def test_a_restarted_cluster_keeps_its_data(tmp_path, workers):
     """The commands of a StateMachine are not applied twice."""
     address = f"{HOST}:{free_ports(2)[0]}"
     cluster = blocking.Cluster(
@@ -49,8 +49,8 @@ def test_each_start_continues_with_the_data(tmp_path, workers):
         assert not cluster.healthy()
 
 
-def test_a_block_does_not_end_a_cluster_that_was_started():
-    """As a command of Django that a view calls. A second start does nothing."""
+def test_exiting_a_with_block_does_not_stop_an_explicitly_started_cluster():
+    """This happens when a Django view calls a management command. A second ``start`` does nothing."""
     cluster = blocking.Cluster("a")
     cluster.start()
     cluster.start()
@@ -61,8 +61,8 @@ def test_a_block_does_not_end_a_cluster_that_was_started():
     assert not cluster.healthy()
 
 
-def test_threads_enter_and_leave_at_any_time(tmp_path):
-    """The peer runs as long as any of them is inside."""
+def test_threads_can_enter_and_exit_a_shared_cluster_concurrently(tmp_path):
+    """The peer runs as long as any thread is inside its ``with`` block."""
     cluster = blocking.Cluster("a", data_dir=tmp_path, settings=SMALL)
 
     def use(_):
@@ -74,8 +74,7 @@ def test_threads_enter_and_leave_at_any_time(tmp_path):
     assert not cluster.healthy()
 
 
-def test_a_cluster_of_asyncio_serves_several_loops(tmp_path):
-    """One after the other, and at the same time."""
+def test_an_asyncio_cluster_serves_several_loops_sequentially_and_concurrently(tmp_path):
     cluster, counts = aio.Cluster("a", data_dir=tmp_path, settings=SMALL), []
 
     async def use():
@@ -95,8 +94,8 @@ def test_a_cluster_of_asyncio_serves_several_loops(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("error", [DataDirInUseError, AddressError])
-def test_the_error_in_a_notebook_explains_how_to_end_the_earlier_cluster(tmp_path, error):
-    """The error also names the remedy for several workers."""
+def test_the_error_in_a_notebook_explains_how_to_stop_the_earlier_cluster(tmp_path, error):
+    """The error also suggests ``workers=True`` for applications with several processes."""
     arguments = {"data_dir": tmp_path} if error is DataDirInUseError else {"address": f"{HOST}:{free_ports(1)[0]}"}
 
     async def main():
@@ -111,8 +110,7 @@ def test_the_error_in_a_notebook_explains_how_to_end_the_earlier_cluster(tmp_pat
     run(main)
 
 
-def test_a_start_has_a_time_limit():
-    """Nothing of it remains, so it can be tried again."""
+def test_start_times_out_and_can_be_retried():
     own, nobody = (f"{HOST}:{port}" for port in free_ports(2))
     cluster = blocking.Cluster("a", address=own, join=[nobody])
     for _ in range(2):
@@ -120,8 +118,8 @@ def test_a_start_has_a_time_limit():
             cluster.start(timeout_s=0.1)
 
 
-def test_a_relative_directory_is_that_of_the_time_of_construction(tmp_path, monkeypatch):
-    """Data at the place that it means at the start is used if there is no other, with a warning."""
+def test_a_relative_data_dir_is_resolved_when_the_cluster_is_constructed(tmp_path, monkeypatch):
+    """If there is no data there, but there is at the path as resolved at startup, that data is used with a warning."""
 
     def count(made_in, started_in):
         for name in (made_in, started_in):
@@ -137,8 +135,8 @@ def test_a_relative_directory_is_that_of_the_time_of_construction(tmp_path, monk
     assert [(1, False), (2, True)] == [count("two", "two"), count("two", "one")]
 
 
-def test_pickling_names_the_remedy_on_every_api():
-    """For the cluster, the map, and what refers to them."""
+def test_the_pickling_error_suggests_plain_data_on_every_api():
+    """This applies to the cluster, the map, and objects that refer to them."""
 
     def check(cluster, *more):
         for thing in (cluster, cluster.store, cluster.store.local, cluster.store.subscribe(print), *more):
@@ -155,7 +153,7 @@ def test_pickling_names_the_remedy_on_every_api():
         check(cluster, held, watch)
 
 
-async def test_using_a_stopped_cluster_from_another_thread_is_both_kinds_of_error():
+async def test_using_a_stopped_cluster_from_another_thread_is_a_wrong_thread_and_closed_error():
     async with replikv.Cluster("a") as cluster:
         store = cluster.store
 
@@ -166,7 +164,7 @@ async def test_using_a_stopped_cluster_from_another_thread_is_both_kinds_of_erro
 
 @pytest.mark.parametrize("in_pool", [False, True])
 @pytest.mark.parametrize("how", ["start", "first use"])
-def test_starting_keeps_nothing_of_the_callers_alive(project, how, in_pool):  # noqa: F811
+def test_starting_does_not_keep_the_callers_locals_or_context_alive(project, how, in_pool):  # noqa: F811
     cluster, alive, variable = blocking.Cluster.from_env(settings=SMALL), weakref.WeakSet(), ContextVar("request")
     cluster.on_change("")(lambda: None)
 

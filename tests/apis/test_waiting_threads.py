@@ -1,4 +1,4 @@
-"""A program on threads ends when it should, and only then."""
+"""A threaded program exits when it should, and not before."""
 
 import contextlib
 import signal
@@ -45,8 +45,8 @@ ThreadPoolExecutor().submit(cluster.lost.wait)
 
 
 @pytest.mark.slow
-def test_threads_that_only_wait_end_after_the_last_one_that_works(tmp_path):
-    """None of them is a daemon, and the cluster is never closed."""
+def test_waiting_threads_exit_once_the_last_working_thread_has_finished(tmp_path):
+    """None of them is a daemon thread, and the cluster is never closed."""
     put, *warnings = run_program(PROGRAM, tmp_path).splitlines()
     assert "put after the end of the main thread" == put
     assert warnings
@@ -65,13 +65,13 @@ claim = cluster.lock("job").__enter__()
 
 
 @pytest.mark.slow
-def test_a_lock_that_the_end_of_the_program_releases_is_lost(tmp_path):
-    """A daemon thread may still work under it."""
+def test_releasing_a_lock_at_interpreter_exit_sets_lost(tmp_path):
+    """A daemon thread may still be relying on the lock."""
     assert "True\n" == run_program(AT_EXIT, tmp_path)
 
 
-def test_a_clean_end_releases_the_threads_that_wait_for_a_failure():
-    """A daemon waits on: it would end the process as after a failure."""
+def test_a_clean_shutdown_wakes_non_daemon_threads_waiting_on_lost():
+    """A daemon thread keeps waiting, because on waking it would terminate the process as if the peer had failed."""
     with Cluster("a") as cluster:
         daemon, other = (threading.Thread(target=cluster.lost.wait, daemon=daemon) for daemon in (True, False))
         daemon.start()
@@ -82,8 +82,8 @@ def test_a_clean_end_releases_the_threads_that_wait_for_a_failure():
     daemon.join()
 
 
-def test_a_signal_passes_a_loop_that_lets_only_exits_through():
-    """The loop of waitress is such a one."""
+def test_stop_on_signal_escapes_a_loop_that_swallows_everything_but_exit_exceptions():
+    """Waitress has such a loop."""
     caught = []
     with stop_on_signal():
         try:
@@ -97,7 +97,7 @@ def test_a_signal_passes_a_loop_that_lets_only_exits_through():
 
 
 @pytest.mark.slow
-def test_a_crowd_of_waiting_threads_does_not_poll():
+def test_threads_do_not_poll_when_many_are_waiting():
     """Polling threads would all compete for the GIL after a pause."""
     count, wakeups = POLLING_THREADS_MAX + 1, []
     started = threading.Barrier(count + 1)

@@ -1,4 +1,4 @@
-"""A program that cannot run a cluster, or imports the wrong face, learns what to do."""
+"""A program that cannot run a cluster, or imports the wrong API, gets an error that says what to do."""
 
 from __future__ import annotations
 
@@ -15,16 +15,13 @@ from replikv import ConfigurationError, aio, blocking
 
 
 @pytest.mark.parametrize("api", [replikv, aio])
-def test_a_plain_with_names_the_api_for_threads(api):
-    """A script that imports its Cluster from the wrong package gets the right one's name."""
+def test_a_plain_with_on_an_async_cluster_points_to_replikv_blocking(api):
     with pytest.raises(TypeError, match=r"needs 'async with'[:;] .* replikv\.blocking"), api.Cluster("a"):
         pass
 
 
 @pytest.mark.parametrize("run", [lambda main: asyncio.run(main()), trio.run])
-def test_async_with_names_the_apis_for_event_loops(run):
-    """The same for a program with an event loop that imports the face for threads."""
-
+def test_async_with_on_a_blocking_cluster_points_to_the_async_apis(run):
     async def main():
         with pytest.raises(TypeError, match=r"needs a plain 'with': .* replikv\.aio"):
             async with blocking.Cluster("a"):
@@ -35,7 +32,7 @@ def test_async_with_names_the_apis_for_event_loops(run):
 
 @pytest.mark.posix("removes epoll and kqueue, which trio does not use on Windows")
 def test_a_gevent_process_gets_advice_to_use_threads(monkeypatch):
-    """Gevent removes epoll from the module ``select``. The cluster starts when it is back."""
+    """Gevent removes ``epoll`` from the ``select`` module. The cluster starts once it is restored."""
     cluster = blocking.Cluster("a")
     with monkeypatch.context() as patches:
         for name in ("epoll", "kqueue"):
@@ -47,8 +44,8 @@ def test_a_gevent_process_gets_advice_to_use_threads(monkeypatch):
 
 
 @pytest.mark.linux("makes epoll fail")
-def test_the_reason_why_no_loop_can_begin_is_raised(monkeypatch):
-    """Too many open files, for example. No thread is left, and the cluster starts when there is room again."""
+def test_start_raises_the_error_that_prevents_creating_the_event_loop(monkeypatch):
+    """Here, too many files are open. No thread leaks, and the cluster starts once the error has cleared."""
 
     def epoll():
         raise OSError(errno.EMFILE, "Too many open files")

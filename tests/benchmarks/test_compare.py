@@ -1,4 +1,4 @@
-"""The comparison runs as for a user, but too briefly to measure speed."""
+"""The comparison benchmark, run as a user would run it, but too briefly to measure speed."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_all_operations_are_measured_for_each_member(report: dict[str, Any]) -> 
 
 
 @pytest.mark.slow
-def test_latencies_fit_the_rates(report: dict[str, Any]) -> None:
+def test_latencies_are_consistent_with_throughput(report: dict[str, Any]) -> None:
     """By Little's law, the rate bounds the mean latency, and no median is more than twice the mean."""
     tables = {section["title"]: section["rows"] for section in report["sections"]}
     for rates, latencies in zip(tables["Operations per second"], tables["Median latency in ms"], strict=True):
@@ -66,16 +66,14 @@ def test_latencies_fit_the_rates(report: dict[str, Any]) -> None:
 
 
 @pytest.mark.slow
-def test_a_system_that_is_not_installed_is_a_line(report: dict[str, Any]) -> None:
-    """The notes say how to install etcd, which was not on the PATH."""
+def test_a_missing_system_gets_a_note_on_how_to_install_it(report: dict[str, Any]) -> None:
     (note,) = [note for note in report["sections"][0]["notes"] if "etcd" in note]
 
     assert note.startswith("etcd is not installed. To include it: install etcd")
 
 
 @pytest.mark.slow
-def test_the_machine_is_named(report: dict[str, Any]) -> None:
-    """The report has the machine, and the sync latency of its disk."""
+def test_the_report_describes_the_hosts_cpu_and_sync_latency(report: dict[str, Any]) -> None:
     assert report["host"]["cpu"]
     assert report["host"]["cores"] > 0
     assert report["host"]["fdatasync_p50_ms"] > 0
@@ -106,7 +104,7 @@ def test_a_baseline_without_the_package_is_rejected(tmp_path: Path) -> None:
 
 
 def test_ratios_are_medians_of_the_rounds() -> None:
-    """Each round is compared with itself, so a slow round of all systems does not change the ratio."""
+    """Ratios are computed within each round, so a round that is slow for all systems does not change the result."""
     ours, bare = Workload("put", 1, "replikv", "leader"), Workload("put", 1, "pipeline", "leader")
 
     def windows(*operations: int) -> list[Measurement]:
@@ -120,7 +118,7 @@ def test_ratios_are_medians_of_the_rounds() -> None:
 
 
 def test_a_system_that_fails_is_left_out() -> None:
-    """Its windows are forgotten, because its rounds are not complete."""
+    """Its measurements are discarded, because its rounds are incomplete."""
     kinds = [Workload("put", 1, system, "leader") for system in ("replikv", "etcd")]
     comparison = Comparison(1.0, 1, {kind: [Measurement(Window(1, 1.0), None)] for kind in kinds})
     comparison.leave_out("etcd", "No leader.")

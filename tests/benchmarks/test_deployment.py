@@ -20,7 +20,7 @@ from benchmarks.workers import measure_workers
 pytestmark = [pytest.mark.slow, pytest.mark.posix("kills process groups")]
 
 
-def test_service_measures_every_operation_and_compares_with_etcd_if_installed(tmp_path: Path) -> None:
+def test_the_service_benchmark_measures_every_operation_and_includes_etcd_if_installed(tmp_path: Path) -> None:
     effort = Effort(rounds=1, operations=1, drain_s=0.01, idle_s=0.1, kills=1)
 
     latency, other = measure_service(tmp_path, effort)
@@ -30,7 +30,7 @@ def test_service_measures_every_operation_and_compares_with_etcd_if_installed(tm
     assert SYSTEMS["etcd"].is_installed() == ("ratio to etcd" in latency.json()["rows"][0]) == (not latency.notes)
 
 
-def test_workers_has_a_row_for_each_size(tmp_path: Path) -> None:
+def test_the_workers_benchmark_has_a_row_for_each_size(tmp_path: Path) -> None:
     rows = measure_workers(tmp_path, per_host=(1, 2), puts=3, rounds=1, settle_s=0).json()["rows"]
 
     assert [3, 6] == [row["workers"] for row in rows]

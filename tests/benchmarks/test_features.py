@@ -1,4 +1,4 @@
-"""The cost of each feature is measured as for a user, but too briefly to be exact."""
+"""The benchmark of each feature's cost, run as a user would run it, but too briefly to be accurate."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from benchmarks.features import Cost, measure_features
 
 
 @pytest.mark.slow
-def test_each_feature_has_a_cost_on_each_member(tmp_path: Path) -> None:
-    """A feature can still be left out of a replica: this fails if its code has changed and the benchmark has not."""
+def test_each_feature_is_measured_on_the_leader_and_on_a_follower(tmp_path: Path) -> None:
+    """This fails if a change to replikv breaks the way in which the benchmark disables a feature."""
     section = measure_features(tmp_path, rounds=2)
 
     features = ["divergence alarm", "sessions", "history", "limits", "secret"]
@@ -23,15 +23,15 @@ def test_each_feature_has_a_cost_on_each_member(tmp_path: Path) -> None:
 
 
 def test_a_cost_is_the_median_of_the_differences() -> None:
-    """Each window is compared with the one beside it, so other load changes both."""
+    """Each measurement window is paired with an adjacent one, so that background load affects both equally."""
     cost = Cost.of([3.0, 30.0, 4.0, 5.0, 3.5], [1.0, 28.0, 2.0, 3.0, 1.5])
 
     assert Cost(2.0, 2.0, 2.0) == cost
     assert 2.0 == cost.cell()
 
 
-def test_a_cost_within_the_noise_is_an_upper_bound() -> None:
-    """So is one that is below 0.1: the table does not claim more than was measured."""
+def test_a_cost_within_the_noise_is_shown_as_an_upper_bound() -> None:
+    """So is a cost below 0.1, so that the table claims no more than was measured."""
     noisy = Cost.of([float(value) for value in range(-40, 60)], [0.0] * 100)
 
     assert noisy.low < 0 < noisy.median < noisy.high < 59

@@ -1,4 +1,4 @@
-"""The benchmarks of growth, failover and tails run as for a user, but too briefly to measure speed."""
+"""The growth, failover and tail latency benchmarks, run as a user would run them, but too briefly to measure speed."""
 
 from __future__ import annotations
 
@@ -12,13 +12,12 @@ from benchmarks.restart import measure_restart
 from benchmarks.tails import measure_tails
 
 
-def test_a_constant_cost_is_expected_to_stay() -> None:
-    """The mean of the first values is expected for all later ones."""
+def test_a_constant_cost_is_predicted_by_the_mean_of_the_first_points() -> None:
     assert [None, None, 3.0, 3.0] == [point.expected for point in constant([(1, 2.0), (2, 4.0), (3, 9.0), (4, 1.0)], 2)]
 
 
-def test_a_linear_cost_is_expected_on_the_line_through_the_first_points() -> None:
-    """The line goes through the first and the last known point, and never falls."""
+def test_a_linear_cost_is_extrapolated_from_the_first_points() -> None:
+    """The line passes through the first and last of those points, and never slopes downwards."""
     assert [None, None, None, 11.0] == [
         point.expected for point in linear([(0, 1.0), (1, 9.0), (2, 5.0), (5, 20.0)], 3)
     ]
@@ -51,15 +50,13 @@ def test_growth_has_a_curve_for_each_quantity(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.posix("kills process groups")
-def test_a_restarted_peer_has_its_log(tmp_path: Path) -> None:
-    """The time of a start is measured for each length of the log."""
+def test_restart_time_is_measured_for_each_log_length(tmp_path: Path) -> None:
     assert [1, 10, 100] == [point.x for point in measure_restart(tmp_path, puts=(1, 10, 100)).points]
 
 
 @pytest.mark.slow
 @pytest.mark.posix("kills process groups")
-def test_failover_has_a_row_for_kills_and_one_for_stops(tmp_path: Path) -> None:
-    """The cluster acknowledges puts again after each end of its leader."""
+def test_failover_is_measured_for_a_killed_stopped_and_replaced_leader(tmp_path: Path) -> None:
     rows = measure_failover(tmp_path, kills=1, stops=1).rows
 
     assert [("replikv", end, 1) for end in ("kill -9", "clean stop", "replaced")] == [row[:3] for row in rows[:3]]
@@ -68,8 +65,8 @@ def test_failover_has_a_row_for_kills_and_one_for_stops(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.posix("kills process groups")
-def test_the_figures_inside_an_application_are_measured(tmp_path: Path) -> None:
-    """A callback, two quiet clusters, and two busy leaders."""
+def test_the_embedded_benchmark_measures_all_five_figures(tmp_path: Path) -> None:
+    """They cover a callback, two idle clusters and two busy leaders."""
     rows = measure_embedded(tmp_path, seconds=0.2, learners=1).rows
 
     assert 5 == sum(system == "replikv" and value > 0 for system, _, value in rows)

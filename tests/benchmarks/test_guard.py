@@ -1,4 +1,4 @@
-"""The guard of the speed of puts: it fails only if all of its attempts are too slow."""
+"""The regression guard for put throughput, which fails only if all of its attempts are too slow."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from benchmarks.guard import ATTEMPTS, best_ratio, guard
     [([0.4, 0.1, 0.1], 0.4, 2), ([0.1, 0.3, 0.5], 0.3, 1), ([0.1, 0.15, 0.05], 0.15, 0)],
 )
 def test_one_good_attempt_is_enough(measured: list[float], expected: float, left: int) -> None:
-    """After an attempt that reaches the bound there is no other. Otherwise the best attempt counts."""
+    """The guard stops at the first attempt that reaches the threshold. If none does, the best attempt counts."""
     assert len(measured) == ATTEMPTS
     ratios = iter(measured)
 
@@ -24,7 +24,7 @@ def test_one_good_attempt_is_enough(measured: list[float], expected: float, left
 
 @pytest.mark.slow
 def test_fast_puts_pass(tmp_path: Path) -> None:
-    """The result has the measured ratio beside the bound."""
+    """The result shows the measured ratio next to the threshold."""
     ((ratio, bound),) = guard(tmp_path, seconds=0.05, rounds=1, ratio_min=0.0001).rows
 
     assert isinstance(ratio, float)
@@ -33,7 +33,7 @@ def test_fast_puts_pass(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_slow_puts_end_the_program(tmp_path: Path) -> None:
-    """The exit has one sentence with the ratio and the bound. Python then exits with status 1."""
+def test_slow_puts_exit_with_an_error(tmp_path: Path) -> None:
+    """The message includes the ratio and the threshold, and makes Python exit with status 1."""
     with pytest.raises(SystemExit, match=r"^Puts are too slow: .* replikv reaches \d.* and must reach 1000\. "):
         guard(tmp_path, seconds=0.05, rounds=1, ratio_min=1000)

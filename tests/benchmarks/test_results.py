@@ -16,8 +16,8 @@ SECTION = Section(
 )
 
 
-def test_a_section_as_text() -> None:
-    """Texts are aligned to the left and numbers to the right, and a curve has the ratio to the expected growth."""
+def test_a_section_is_printed_as_aligned_tables() -> None:
+    """Text is left-aligned and numbers are right-aligned. A curve's table includes the ratio to the expected value."""
     expected = """\
 Puts
 ====
@@ -37,8 +37,8 @@ etcd is not installed"""
     assert expected == str(SECTION)
 
 
-def test_a_section_as_json() -> None:
-    """Rows are objects with the names of the columns, and numbers keep all digits."""
+def test_a_section_is_saved_as_json_with_full_precision() -> None:
+    """Each row is an object keyed by column name."""
     saved = json.loads(json.dumps(SECTION.json()))
 
     assert {"system": "pipeline", "in flight": 1, "per second": 1234.4, "ratio": 1.0} == saved["rows"][0]

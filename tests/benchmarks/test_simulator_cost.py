@@ -1,4 +1,4 @@
-"""The benchmark of the simulator runs as for a user, but with one seed, which is too few to measure speed."""
+"""The simulator benchmark, run as a user would run it, but with one seed, which is too few to measure speed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Drawing the results of benchmarks."""
+"""SVG charts of benchmark results."""
 
 from __future__ import annotations
 
@@ -14,8 +14,7 @@ def parse(image: str) -> ElementTree.Element:
     return ElementTree.fromstring(image)
 
 
-def test_texts_are_escaped() -> None:
-    """Any text may have the characters of XML."""
+def test_xml_special_characters_are_escaped() -> None:
     image = parse(draw('"a" & <b>', [Bars("1 < 2", "puts/s", [("<c>", 1.0)])], []))
     texts = [element.text for element in image.iter(f"{SVG}text")]
 
@@ -23,8 +22,7 @@ def test_texts_are_escaped() -> None:
     assert '"a" & <b>' == image.get("aria-label")
 
 
-def test_bars_are_proportional_and_fit() -> None:
-    """The lengths of the bars of a panel are proportional to the values, and all end within the image."""
+def test_bars_are_proportional_to_their_values_and_fit_the_image() -> None:
     panels = [Bars(title, "puts/s", [("one", 100.0), ("two", 50.0)]) for title in ("1", "64", "512")]
     bars = [bar for bar in parse(draw("", panels, [])).iter(f"{SVG}rect") if bar.get("class") == "other"]
     lengths = [float(bar.get("width", "")) for bar in bars]
@@ -34,7 +32,9 @@ def test_bars_are_proportional_and_fit() -> None:
 
 
 def test_a_curve_is_drawn_beside_the_expected_one() -> None:
-    """Both lines begin together. A value that is lower than expected is lower in the image. One point is enough."""
+    """Both lines start at the same point, and a lower value is drawn lower. A curve with a single point can be drawn
+    too.
+    """
     points = [Point(0, 10.0), Point(10, 5.0, 10.0)]
     curves = [Curve("puts", "learners", "puts/s", "constant", points), Curve("one", "", "", "", points[:1])]
     lines = list(parse(draw("", [], curves)).iter(f"{SVG}polyline"))

@@ -29,7 +29,7 @@ def complaint(tmp_path, capfd):
     return run
 
 
-async def test_advice_from_a_peer_without_a_majority(tmp_path, complaint):
+async def test_errors_without_a_quorum_suggest_cli_options_instead_of_python_arguments(tmp_path, complaint):
     members = {name: f"{name}:1" for name in "abc"}
     transport = MemoryTransport(MemoryNetwork())
     async with Cluster(
@@ -46,7 +46,7 @@ async def test_advice_from_a_peer_without_a_majority(tmp_path, complaint):
         assert ("successor" in printed, "to=" in printed, "wait_leader" in printed) == (True, False, False)
 
 
-async def test_advice_from_a_leader(tmp_path, complaint):
+async def test_errors_from_a_leader_suggest_cli_options_instead_of_python_arguments(tmp_path, complaint):
     transport = MemoryTransport(MemoryNetwork())
     async with Cluster("a", address="a:1", data_dir=tmp_path / "a", transport=transport) as cluster:
         await cluster.wait_leader()

@@ -102,7 +102,7 @@ def exported(values):
 # -- a running cluster -------------------------------------------------------------------------------------------------
 
 
-def test_the_output_is_that_in_the_manual(cluster, check):
+def test_the_output_matches_the_manual(cluster, check):
     revision = cluster.store.update({"settings/rate": 5000, "settings/rules": [{"percent": 5}], "other": 1})
     outcome = check(SHOP)
     assert 1 == outcome.code
@@ -180,7 +180,7 @@ def test_a_credential_of_the_running_release_is_not_quoted(cluster, check):
     assert "settings/auth_token: bad **********" in check(source).out
 
 
-def test_a_module_that_scrubs_its_environment_is_still_isolated(cluster, check):
+def test_a_module_that_deletes_the_check_variable_is_still_isolated(cluster, check):
     source = f"""
     import os
     del os.environ[{CHECK_VARIABLE!r}]
@@ -192,8 +192,8 @@ def test_a_module_that_scrubs_its_environment_is_still_isolated(cluster, check):
     assert (0, revision) == (check(source).code, cluster.store.revision)
 
 
-def test_a_field_is_renamed_without_a_gap(cluster, check):
-    """The steps in the manual. Each release's check passes, and each finds its value when it starts."""
+def test_a_field_can_be_renamed_without_losing_its_value(cluster, check):
+    """Follows the steps in the manual. Each release's check passes, and each release finds its value when it starts."""
 
     def release(*fields):
         lines = "".join(f"\n    {name}: int = 100" for name in fields)
@@ -222,7 +222,7 @@ def test_each_service_checks_only_its_own_prefix(cluster, check):
 # -- files -------------------------------------------------------------------------------------------------------------
 
 
-def test_a_file_is_read_as_the_import_reads_it(check):
+def test_a_file_is_parsed_the_same_way_as_by_import(check):
     assert "checked 3 values" in in_file(check, "RATE: 5\nversion: 1.10\nlimits: {NO: 25, a/b: 1}").out
     assert 0 == in_file(check, "RATE=5", name=".env").code
     assert 0 == in_file(check, "rate = 5", "--format", "toml", name="live").code
@@ -259,7 +259,7 @@ def test_a_factory_is_called_if_it_is_named(check):
     assert "is async" in in_file(check, "rate: 5", source=f"async {source}", suffix=":create_app()").err
 
 
-def test_what_doctor_would_report_about_the_code_fails_too(check):
+def test_problems_that_doctor_would_report_in_the_code_fail_the_check(check):
     outcome = in_file(check, "rate: 5", source=SHOP + "cluster.on_change('settings/speed')(lambda: None)")
     assert 1 == outcome.code
     assert "on_change('settings/speed') matches no live field" in outcome.out
@@ -491,7 +491,9 @@ CHOICES = {
 
 @pytest.mark.parametrize("count", [20, pytest.param(1000, marks=pytest.mark.long)])
 @pytest.mark.parametrize("kind", CLASSES)
-async def test_it_passes_exactly_when_a_starting_process_reports_nothing(autojump_clock, check, kind, count):
+async def test_check_passes_exactly_when_doctor_reports_nothing_in_a_starting_process(
+    autojump_clock, check, kind, count
+):
     """The process sees the values arrive in any order, after earlier ones, and perhaps after a compaction."""
     generator, verdicts = random.Random(f"{kind} {count}"), []
     source = textwrap.dedent(CLASSES[kind]) + "import replikv\nreplikv.Cluster('a').bind('s/', Shop())"

@@ -1,4 +1,4 @@
-"""The commands that talk to a running peer: what they do, write and return. One peer serves all tests."""
+"""The CLI commands that talk to a running peer: their effects, output and exit codes. All tests share one peer."""
 
 from __future__ import annotations
 
@@ -80,8 +80,8 @@ def asked(capfdbinary):
         ('{"$date": "2024-02-29"}', ["--text"], '{"$date": "2024-02-29"}'),
     ],
 )
-def test_a_word_is_json_if_nothing_is_lost(store, asked, word, options, value):
-    """Otherwise it is text. ``get`` prints what was put."""
+def test_put_parses_its_argument_as_json_only_if_that_is_lossless(store, asked, word, options, value):
+    """Otherwise, it is stored as text. ``get`` prints what was put."""
     assert (0, "") == asked("put", "a", word, *options)
     assert value == store["a"]
     assert type(value) is type(store["a"])
@@ -107,7 +107,7 @@ def test_put_reads_a_value_from_standard_input(store, asked, monkeypatch, tmp_pa
 
 
 def test_reads_and_deletes_report_missing_keys_by_exit_code(store, asked):
-    """The exit code tells whether there was anything. With ``--json``, each line has one entry."""
+    """With ``--json``, each line of output is one entry."""
     revision = store.update({"a/1": 1, "a/2": "two", "b\n": b"\x01"})
     assert (0, "a/1\t1\na/2\ttwo\n") == asked("get", "a/", "--prefix")
     assert (0, "a/2\na/1\n") == asked("ls", "a/", "--reverse")
@@ -128,8 +128,7 @@ def test_reads_and_deletes_report_missing_keys_by_exit_code(store, asked):
     assert not store
 
 
-def test_put_takes_a_revision_and_a_time_to_live(store, asked):
-    """A put can depend on the revision of the key, and be undone after a time."""
+def test_put_supports_if_revision_and_ttl(store, asked):
     assert (0, "") == asked("put", "a", "1", "--if-revision", "0", "--ttl", "2h")
     assert 7200 == store.time_to_live(store.entry("a").lease).ttl_s
     assert (Exit.COMPARE_FAILED, '{"revision": null}\n') == asked("put", "a", "2", "--if-revision", "0", "--json")
@@ -138,8 +137,7 @@ def test_put_takes_a_revision_and_a_time_to_live(store, asked):
     assert (Exit.FAILED, "") == asked("put", "a", '{"$date": "soon"}')
 
 
-def test_hostile_keys_and_values_stay_text(store, monkeypatch):
-    """Nothing in them controls the terminal, or is markup."""
+def test_control_characters_and_markup_in_keys_and_values_are_printed_as_text(store, monkeypatch):
     store["[red]a\x1b]0;title\x07"] = "[bold]\x1b[2J\x9b2J\u202ex\n"
     store["b"] = ["\x9b2J"]
     for words in (["ls"], ["get", "", "--prefix"], ["get", "[red]a\x1b]0;title\x07"], ["get", "b"]):
@@ -149,7 +147,7 @@ def test_hostile_keys_and_values_stay_text(store, monkeypatch):
 
 
 def test_changes_are_confirmed_only_on_a_terminal(store, asked, monkeypatch):
-    """A cron job without an error writes nothing."""
+    """A cron job that succeeds prints nothing."""
     assert "a was stored at revision" in on_terminal(monkeypatch, "put", "a", "1")
     assert "there is no key b" in on_terminal(monkeypatch, "get", "b")
     assert (0, "") == asked("put", "a", "1")
@@ -160,7 +158,9 @@ def test_changes_are_confirmed_only_on_a_terminal(store, asked, monkeypatch):
 
 @pytest.mark.parametrize(("what", "prefix"), [("lock", "locks/"), ("lead", "_replikv/leading/")])
 def test_a_command_runs_while_its_lock_is_held(store, asked, what, prefix):
-    """It gets the token, and its exit code comes back. The lock is free as soon as ``replikv`` has ended."""
+    """The command receives the fencing token, and its exit code is passed on. The lock is free as soon as ``replikv``
+    exits.
+    """
     for code in (0, 7):
         script = f"import os; assert os.environ['REPLIKV_TOKEN']; print(end='token'); raise SystemExit({code})"
         assert (code, "token") == asked(what, "x", "--", *PYTHON, script)
@@ -173,8 +173,8 @@ def test_a_command_runs_while_its_lock_is_held(store, asked, what, prefix):
         assert (Exit.NOT_HELD, "") == asked(what, "x", "--no-wait", "--", "echo", "never")
 
 
-def test_a_lost_lock_ends_its_command(store, capfd, tmp_path):
-    """The command gets SIGTERM, and the exit code tells of the loss."""
+def test_losing_the_lock_terminates_the_command(store, capfd, tmp_path):
+    """The command receives SIGTERM, and the exit code reports the loss."""
     runs = tmp_path / "runs"
 
     def lose():
@@ -191,8 +191,8 @@ def test_a_lost_lock_ends_its_command(store, capfd, tmp_path):
 
 
 @pytest.mark.posix("sends SIGTERM")
-def test_signals_reach_the_command(store):
-    """SIGTERM to ``replikv`` is one to the command, which decides what to do."""
+def test_sigterm_is_forwarded_to_the_command(store):
+    """The command decides how to handle it."""
     script = 'trap "exit 9" TERM; echo ready; while :; do sleep 0.05; done'
     words = [sys.executable, "-m", "replikv", "lock", "x", "--", "sh", "-c", script]
     with subprocess.Popen(words, stdout=subprocess.PIPE, start_new_session=True) as process:
@@ -216,8 +216,8 @@ def test_a_signal_that_another_thread_receives_reaches_the_command(store):
 
 @pytest.mark.portable
 @pytest.mark.posix("sends signals")
-def test_a_command_ends_when_replikv_is_killed(store):
-    """The lock is held until the command has ended, so that no other one runs beside it."""
+def test_the_command_is_terminated_when_replikv_is_killed(store):
+    """The lock is held until the command has exited, so that a second instance cannot run at the same time."""
     script = 'trap "echo guarded" USR1; trap exit TERM; echo runs; while :; do sleep 0.05; done'
     words = [sys.executable, "-m", "replikv", "lock", "x", "--", "sh", "-c", script]
     with store.watch("locks/x/", kinds=["expire"]) as freed:
@@ -234,7 +234,6 @@ def test_a_command_ends_when_replikv_is_killed(store):
 
 
 def test_cluster_commands_match_the_methods_of_the_cluster(cluster, store, asked, tmp_path):
-    """Each command does what the method of the cluster does."""
     store["a"] = 1
     assert "a" == json.loads(asked("status", "--json")[1])["leader"]
     code, written = asked("status")
@@ -255,14 +254,14 @@ def test_cluster_commands_match_the_methods_of_the_cluster(cluster, store, asked
 
 
 def test_a_failed_backup_says_why(store, tmp_path, capfd):
-    """The reason of the peer arrives unchanged."""
+    """The peer's error message is printed unchanged."""
     assert Exit.FAILED == main(["backup", str(tmp_path)])
     assert f"replikv backup: {tmp_path} is a directory" in capfd.readouterr().err
 
 
 @pytest.mark.posix("types on a pseudo-terminal")
 def test_top_fits_80_columns(store, monkeypatch):
-    """It shows the members and the doctor's words until somebody types q."""
+    """It shows the members and the findings of ``doctor`` until the user presses q."""
     ours, theirs = open_keyboard()
     ended = threading.Event()
 
@@ -288,8 +287,8 @@ def test_top_fits_80_columns(store, monkeypatch):
 
 
 @pytest.mark.parametrize("name", CLIENT_COMMANDS)
-def test_every_command_explains_itself(name, asked):
-    """The help has examples, or the names of further commands. It needs no peer."""
+def test_the_help_of_every_command_has_examples_or_subcommands(name, asked):
+    """Printing the help does not need a peer."""
     code, written = asked(name, "--help")
     assert 0 == code
     assert f"Usage: replikv {name}" in written
@@ -297,13 +296,13 @@ def test_every_command_explains_itself(name, asked):
 
 
 def test_a_missing_peer_has_its_own_exit_code(tmp_path, capfd):
-    """There is an exit code for it, and the message names the directory."""
+    """The message names the data directory."""
     assert Exit.NO_PEER == main(["ls", "--data-dir", str(tmp_path)])
     assert f"no peer is listening at {tmp_path}" in capfd.readouterr().err
 
 
-def test_the_directory_may_come_first(store, asked, cluster, monkeypatch):
-    """This is how an alias has it."""
+def test_data_dir_may_precede_the_command(store, asked, cluster, monkeypatch):
+    """A shell alias puts it there."""
     directory = os.environ["REPLIKV_DATA_DIR"]
     monkeypatch.delenv("REPLIKV_DATA_DIR")
     store["a"] = 1
@@ -312,7 +311,7 @@ def test_the_directory_may_come_first(store, asked, cluster, monkeypatch):
 
 
 def test_unreachable_members_are_marked(capfd):
-    """This holds without a leader, too, when nobody knows how far they are behind."""
+    """This works even without a leader, when their lag is unknown."""
     members = {name: {"address": "127.0.0.1:1", "role": "voter", "reachable": name == "a"} for name in "ab"}
     found = {"node_id": "a", "leader": None, "commit_index": 1, "applied_index": 1, "progress": {}, "members": members}
     console().print(member_table(found))
@@ -333,16 +332,16 @@ def test_unreachable_members_are_marked(capfd):
         (["version"], "--version"),
     ],
 )
-def test_other_names_lead_to_the_right_command(words, meant, capsys):
-    """This covers those of etcdctl, consul and redis-cli, and misspelt ones."""
+def test_other_tools_command_names_and_typos_get_a_suggestion(words, meant, capsys):
+    """This covers etcdctl, consul and redis-cli."""
     with pytest.raises(SystemExit) as ended:
         main(words)
     assert Exit.USAGE == ended.value.code
     assert f"did you mean 'replikv {meant}'?" in capsys.readouterr().err
 
 
-def test_unknown_words_get_a_suggestion_only_if_one_is_similar(capsys):
-    """What resembles nothing gets no suggestion. Options of other tools do."""
+def test_an_unknown_command_or_option_gets_a_suggestion_only_if_one_matches(capsys):
+    """Options from other tools get one."""
     with pytest.raises(SystemExit):
         main(["auth", "enable"])
     assert "unknown command 'auth'; run 'replikv --help' for a list of commands" in capsys.readouterr().err
@@ -374,8 +373,8 @@ def test_output_is_discarded_if_standard_output_is_closed(printing_command):
     assert (0, b"") == (found.returncode, found.stderr)
 
 
-def test_a_missing_package_is_named(monkeypatch, capsys):
-    """The commands that do not need it are not affected."""
+def test_a_missing_dependency_is_reported_with_its_install_command(monkeypatch, capsys):
+    """Commands that do not need it still work."""
     for name in [name for name in sys.modules if name.startswith("replikv.cli.client")]:
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setitem(sys.modules, "click", None)
@@ -386,8 +385,8 @@ def test_a_missing_package_is_named(monkeypatch, capsys):
 
 
 @pytest.mark.portable
-def test_a_closed_pipe_and_an_interrupt_end_quietly(store):
-    """There is no traceback, and the exit code is that of the signal."""
+def test_a_closed_pipe_or_an_interrupt_exits_without_a_traceback(store):
+    """The exit code corresponds to the signal."""
     for first in range(0, 10_000, 1000):
         store.update({f"key/{number:05}": number for number in range(first, first + 1000)})
     words = [sys.executable, "-m", "replikv"]
@@ -407,8 +406,8 @@ def test_a_closed_pipe_and_an_interrupt_end_quietly(store):
         assert (Exit.INTERRUPTED, b"") == (process.wait(30), process.stderr.read())
 
 
-def test_a_command_starts_without_the_library():
-    """Commands are run in loops, and trio and the peers would take most of their time."""
+def test_the_cli_starts_without_importing_the_library():
+    """Commands are often run in loops, and importing trio and the peer would dominate their run time."""
     program = "import sys; from replikv.cli import main; main(['get', '--help']); print(*sys.modules, file=sys.stderr)"
     ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert "Usage: replikv get" in ended.stdout

@@ -1,4 +1,4 @@
-"""``replikv import``: files of other programs give the keys that their users expect, or a message with the cause."""
+"""``replikv import`` turns files from other programs into the expected keys, or explains why it cannot."""
 
 from __future__ import annotations
 
@@ -52,14 +52,13 @@ def read(data: str | bytes, name: str = "-", **how: object) -> dict[str, object]
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
 @pytest.mark.parametrize("end", ["\n", "\r\n"])
 @pytest.mark.parametrize("name", FILES)
-def test_files_are_read_as_editors_save_them(name: str, end: str, encoding: str) -> None:
-    """The result does not depend on the encoding, the byte-order mark or the line ends."""
+def test_encoding_byte_order_mark_and_line_endings_do_not_affect_the_result(name: str, end: str, encoding: str) -> None:
     text, expected = FILES[name]
     assert expected == read(text.replace("\n", end).encode(encoding), name)
 
 
-def test_a_code_page_is_read_only_if_it_is_named() -> None:
-    """It is read if it is named. If it is not, the error says how the text would look in the most frequent one."""
+def test_a_legacy_code_page_requires_the_encoding_option() -> None:
+    """Without the option, the error shows what the character would be in the most common code page."""
     assert TREE == read(YAML.encode("cp1252"), "a.yaml", encoding="cp1252")
     assert {"motd": "Grüße"} == read(EXPORT.encode("cp1252"), encoding="cp1252")
     with pytest.raises(EncodingError, match=r"^line 6: invalid UTF-8.* the character is 'ü'.* --encoding cp1252"):
@@ -68,8 +67,8 @@ def test_a_code_page_is_read_only_if_it_is_named() -> None:
         read(YAML, "a.yaml", encoding="ansi-x")
 
 
-def test_dumps_of_other_systems_are_read() -> None:
-    """Text is text, other bytes are bytes, and a key with a lease is left out."""
+def test_etcdctl_and_consul_dumps_can_be_imported() -> None:
+    """Text values become strings, other values stay bytes, and keys with a lease are skipped."""
     expected = {"empty": "", "flags/dark-mode": "true", "flags/limit": "250", "motd": "Grüße", "raw": b"\xff\x00\x01"}
     assert expected | {"users/ann": '{"name": "Ann"}'} == read((DUMPS / "etcdctl.json").read_bytes())
     assert expected | {"folder/": ""} == read((DUMPS / "consul.json").read_bytes())
@@ -78,8 +77,8 @@ def test_dumps_of_other_systems_are_read() -> None:
     assert {"header/cluster_id": 1} == read('{"header": {"cluster_id": 1}}', format="json")
 
 
-def test_names_of_nested_objects_become_keys() -> None:
-    """They are joined to keys, or stay in the value. A prefix is put before the key."""
+def test_nested_objects_are_flattened_into_keys() -> None:
+    """With ``flatten=False``, they stay in the value. A prefix is prepended to each key."""
     assert {"a/b/c": 1, "a/d": 2} == read('{"a": {"b": {"c": 1}, "d": 2}}')
     for text, name in (('{"a": {"b": 1}}', ""), ("a: {b: 1}", "a.yml"), ("a.b = 1", "a.toml")):
         assert {"a": {"b": 1}} == read(text, name, flatten=False)
@@ -88,7 +87,7 @@ def test_names_of_nested_objects_become_keys() -> None:
 
 
 def test_yaml_values_have_the_types_of_yaml_1_1() -> None:
-    """Values have the types of YAML 1.1. Names are text, and merged mappings are merged."""
+    """Mapping keys remain text, and merge keys (``<<``) are applied."""
     text = "a: no\nb: 1e3\nc: 2024-02-29\nd: 'no'\nno: 1\n2: &two {x: 1, y: 2}\ne: {<<: *two, y: 3}\nf: *two\n"
     expected = {"a": False, "b": "1e3", "c": datetime.date(2024, 2, 29), "d": "no", "no": 1, "2/x": 1, "2/y": 2}
     assert expected | {"e/x": 1, "e/y": 3, "f/x": 1, "f/y": 2} == read(text, "a.yaml")
@@ -166,20 +165,21 @@ BOMB = "a0: &a0 {a: 1, b: 1}\n" + "".join(f"a{n}: &a{n} {{a: *a{n - 1}, b: *a{n 
     ],
 )
 def test_a_syntax_error_names_its_line_and_cause(name: str, text: str, reason: str) -> None:
-    """The error has the line and the cause. A file that is too deep or multiplies itself is refused at once."""
+    """A file that is nested too deeply, or whose aliases expand excessively, is rejected immediately."""
     with pytest.raises(ReplikvError, match=f"(?s)^{reason}"):
         read(text, name)
 
 
 def test_a_file_that_is_too_large_is_refused() -> None:
-    """It is refused before it is parsed."""
+    """It is rejected before it is parsed."""
     with pytest.raises(EncodingError, match="the file is larger than 4 MiB"):
         read(b"#" * (5 * MIB), "a.yaml")
 
 
 @pytest.mark.parametrize(("package", "name"), [("yaml", "a.yaml"), ("dotenv.parser", ".env")])
-def test_a_missing_package_is_named(package: str, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With the command that installs it."""
+def test_a_missing_parser_package_is_reported_with_its_install_command(
+    package: str, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for module in ("yaml_files", "env_files"):
         monkeypatch.delitem(sys.modules, f"replikv.cli.importing.{module}", raising=False)
     monkeypatch.setitem(sys.modules, package, None)
@@ -188,7 +188,7 @@ def test_a_missing_package_is_named(package: str, name: str, monkeypatch: pytest
 
 
 def test_an_import_creates_a_new_cluster(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """A dry run writes nothing, and is refused where the import would be. Notes on the file are printed."""
+    """A dry run writes nothing, and fails whenever the real import would. Notes about the file are printed."""
     words = ["import", str(DUMPS / "consul.json"), "--data-dir", str(tmp_path / "a"), "--node-id", "a"]
     assert 0 == main([*words, "--dry-run"])
     said = capsys.readouterr()
@@ -224,7 +224,7 @@ async def running(directory: Path, **settings: int):
 async def test_an_import_into_a_running_cluster_writes_only_differences(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Only what differs is written, and a dry run tells what that is. 1 and true differ."""
+    """A dry run lists the differences. 1 and true count as different values."""
     async with running(tmp_path) as (cluster, run):
         store = cluster.store
         await store.update({"a": 1, "b": {"x": [1, 2.0]}, "c": "\x1b[31m", "z": 0})
@@ -247,8 +247,9 @@ async def test_an_import_into_a_running_cluster_writes_only_differences(
 async def test_an_import_reports_keys_that_the_cluster_refuses(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """What is too large for the peer is refused before anything is written. After an interruption in between, the error
-    says how many keys were written, and the same import continues."""
+    """A value that is too large is rejected before anything is written. If the import fails partway, the error says how
+    many keys were written, and running it again finishes the job.
+    """
     async with running(tmp_path, operations_per_command_max=2, keys_max=5, value_bytes_max=1000) as (cluster, run):
         assert 1 == await run(json.dumps({"a": 1, "b": 2, "c": "x" * 1001}))
         assert "the key 'c': the value is larger than 1000 bytes" in capsys.readouterr().err
@@ -264,8 +265,7 @@ async def test_an_import_reports_keys_that_the_cluster_refuses(
 def test_an_import_without_a_peer_explains_how_to_create_a_cluster(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without a running peer, the error says how to make a new cluster. That is never made in the directory that an
-    environment variable names for other commands."""
+    """A new cluster is never created in REPLIKV_DATA_DIR, which is meant for the other commands."""
     monkeypatch.setenv("REPLIKV_DATA_DIR", str(tmp_path))
     with pytest.raises(SystemExit, match="2"):
         main(["import", "a.json", "--node-id", "a"])

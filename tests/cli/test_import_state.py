@@ -245,7 +245,9 @@ async def test_an_exported_marker_is_not_imported(running, load):
 @pytest.mark.parametrize(
     ("scope", "live", "expected"), [("", 0, 4100), ("", 9000, 9000), ("call_", 0, 4100), ("call_", 9000, 4100)]
 )
-async def test_an_export_of_a_key_that_looks_like_a_queue_counter(running, export, load, scope, live, expected):
+async def test_an_import_avoids_rewinding_a_key_only_if_it_looks_like_a_queue_counter(
+    running, export, load, scope, live, expected
+):
     async with running() as cluster:
         await cluster.store.put(key := f"{scope}queues/help/number", 4100)
         text = await export(cluster)
@@ -328,7 +330,7 @@ async def test_a_job_moves_into_a_new_cluster_where_it_has_no_valid_schedule_yet
 
 
 @pytest.mark.portable
-async def test_a_job_whose_schedule_is_a_setting_keeps_the_runs_that_it_owes(running, export, load):
+async def test_a_job_whose_schedule_is_a_setting_catches_up_on_missed_runs_after_an_import(running, export, load):
     @dataclasses.dataclass
     class Shop:
         cron: str = "0 3 29 2 *"

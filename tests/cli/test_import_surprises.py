@@ -89,7 +89,7 @@ def test_a_plain_import_flattens_a_versioned_mapping_that_has_no_records_beside_
     assert "note" not in load("db: {schema-version: 4}")
 
 
-def test_pruning_notes_a_new_section_that_it_takes_for_a_record(cluster, load):
+def test_pruning_prints_a_note_when_it_treats_a_new_section_as_a_record(cluster, load):
     text = "db: {schema-version: 2, timeout: 5}"
     for options in ("--dry-run",), ():
         assert "s/db: each is stored as one key" in load(text, "--prune", *options)
@@ -134,7 +134,7 @@ def test_mappings_that_are_not_records_are_flattened(cluster, load):
 # -- temporary overrides -----------------------------------------------------------------------------------------------
 
 
-def test_each_override_that_an_import_ends_is_named(cluster, load):
+def test_an_import_names_each_temporary_override_that_it_ends(cluster, load):
     values = {f"n{number}": number for number in range(7)}
     cluster.bind("s/", model(**values, spared=0))
     files = {"json": json.dumps(values), "jsonl": export_of(values, {})}
@@ -158,7 +158,7 @@ def test_an_override_of_a_section_or_of_an_unbound_key_is_named(cluster, load):
 # -- what --prune keeps and deletes ------------------------------------------------------------------------------------
 
 
-def test_a_key_that_is_kept_only_for_its_name_is_explained(cluster, load):
+def test_prune_explains_keys_kept_only_because_their_names_look_like_credentials(cluster, load):
     marked = (Annotated[str, NOT_SECRET], "")
     cluster.bind("s/app/", model(api_rate_limit="", levels={}, dsn="", token=SecretStr(""), api_quota=marked))
     values = {"api_rate_limit": "1/s", "levels": {"auth": "DEBUG"}, "dsn": "db://a:b@c", "token": "t", "api_quota": "1"}

@@ -1,4 +1,4 @@
-"""Commands lose no text, and end with no traceback, in locales that do not have all characters."""
+"""CLI commands neither lose text nor crash in locales that cannot represent every character."""
 
 from __future__ import annotations
 
@@ -52,8 +52,8 @@ def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
 
 
 @pytest.mark.slow
-def test_an_ascii_locale_is_taken_for_utf_8(store: Store, tmp_path: Path) -> None:
-    """That holds for keys, values, names of files, and the output."""
+def test_an_ascii_locale_is_treated_as_utf_8(store: Store, tmp_path: Path) -> None:
+    """This applies to keys, values, file names and output."""
     replikv(ASCII, "put", TEXT, TEXT)
     assert {TEXT: TEXT} == dict(store.items())
     assert TEXT in replikv(ASCII, "ls", "Zoë").decode()
@@ -63,8 +63,8 @@ def test_an_ascii_locale_is_taken_for_utf_8(store: Store, tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
-def test_output_has_escapes_for_what_its_encoding_lacks(store: Store) -> None:
-    """No character is left out, or replaced by a question mark."""
+def test_output_escapes_characters_that_its_encoding_cannot_represent(store: Store) -> None:
+    """No character is dropped or replaced by a question mark."""
     output = replikv({"PYTHONIOENCODING": "ascii"}, "import", "--dry-run", "-", given=json.dumps({"name": TEXT}))
     assert rb"Zo\xeb \u6771\u4eac" in output
 
@@ -77,8 +77,8 @@ def test_a_program_under_a_lock_gets_its_arguments_and_its_locale(store: Store) 
 
 
 @pytest.mark.slow
-def test_words_are_in_the_locale_and_data_is_utf_8(store: Store, latin: dict[str, str]) -> None:
-    """So a value that goes through a pipe or a file stays whole."""
+def test_arguments_use_the_locales_encoding_and_data_uses_utf_8(store: Store, latin: dict[str, str]) -> None:
+    """A value therefore survives a round trip through a pipe or a file."""
     key = "Zoë".encode("latin-1")
     replikv(latin, "put", key, "-", given=TEXT)
     assert {"Zoë": TEXT} == dict(store.items())
@@ -88,8 +88,8 @@ def test_words_are_in_the_locale_and_data_is_utf_8(store: Store, latin: dict[str
 
 
 @pytest.mark.slow
-def test_bytes_that_are_no_text_are_refused(store: Store) -> None:
-    """Nothing is stored in their place."""
+def test_arguments_that_are_not_valid_text_are_rejected(store: Store) -> None:
+    """Nothing is stored."""
     replikv(ASCII, "put", b"Zo\xeb", "1", code=1)
     replikv(ASCII, "put", "name", b"Zo\xeb", code=1)
     replikv(ASCII, "import", "--prefix", b"Zo\xeb/", "-", given='{"name": 1}', code=1)

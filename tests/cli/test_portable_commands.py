@@ -1,4 +1,4 @@
-"""Commands whose implementation differs between operating systems keep the same promises on each."""
+"""Commands with platform-specific implementations give the same guarantees on every operating system."""
 
 from __future__ import annotations
 

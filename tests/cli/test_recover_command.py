@@ -67,9 +67,8 @@ def words(text: str) -> str:
 
 
 @pytest.mark.slow
-def test_recover_leaves_a_peer_that_starts(directory: Path) -> None:
-    """Run as a process, the command has exit code 0, the recovered peer starts as the output describes, and the copy
-    exists."""
+def test_a_recovered_peer_starts_as_the_output_describes(directory: Path) -> None:
+    """The command runs as a subprocess, exits with 0, and keeps a copy of the original directory."""
     done = subprocess.run(
         [sys.executable, "-m", "replikv", "recover", directory, "--members", "a,b=127.0.0.1:7002", "--yes"],
         stdin=subprocess.DEVNULL,
@@ -131,7 +130,7 @@ def test_recover_asks_for_confirmation_at_a_terminal(
     answer: str,
     code: int,
 ) -> None:
-    """Only the answer "yes" confirms. The end of the input does not."""
+    """Only the answer "yes" confirms. End of input does not."""
     monkeypatch.setattr(sys, "stdin", Terminal(answer))
     assert code == main(["recover", str(directory), "--members", "a"])
     assert ("RECOVERED" if code == 0 else "Nothing was changed.") in capsys.readouterr().out
@@ -151,7 +150,7 @@ def test_recover_asks_for_confirmation_at_a_terminal(
 def test_an_error_is_one_sentence_without_a_traceback(
     directory: Path, capsys: pytest.CaptureFixture[str], members: list[str], reason: str
 ) -> None:
-    """An error is one sentence on standard error, with exit code 1 and without a traceback."""
+    """The error goes to standard error, and the exit code is 1."""
     assert 1 == main(["recover", str(directory), "--yes", "--members", *members])
     said = capsys.readouterr()
     assert said.err.startswith("replikv recover: ")
@@ -160,14 +159,16 @@ def test_an_error_is_one_sentence_without_a_traceback(
 
 
 def test_a_missing_path_is_an_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """A path that does not exist is an error, and is not created."""
+    """The path is not created."""
     assert 1 == main(["recover", str(tmp_path / "typo"), "--members", "a", "--yes"])
     assert "nothing to recover" in capsys.readouterr().err
     assert [] == list(tmp_path.iterdir())
 
 
-def test_recover_handles_a_custom_machine(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """The command does not have the application's code, and explains how to recover from Python."""
+def test_recover_points_to_the_python_api_for_a_custom_state_machine(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The CLI does not have the application's code."""
 
     async def write() -> None:
         async with Cluster("a", data_dir=tmp_path / "a", machine=Counter(), settings=SETTINGS) as cluster:
@@ -194,7 +195,7 @@ def test_members_with_and_without_addresses_are_parsed(given: list[str], expecte
 
 
 @pytest.mark.parametrize("member", ["a=http://ann:hunter2@h:1", "http://ann:hunter2@h:1"])
-def test_a_member_with_a_password_is_not_quoted(member: str) -> None:
+def test_an_error_about_a_member_does_not_reveal_its_password(member: str) -> None:
     with pytest.raises(ConfigurationError, match="URL") as raised:
         parse_members([member])
     assert "hunter2" not in str(raised.value)

@@ -1,4 +1,4 @@
-"""``replikv restore``, ``export`` and ``import``: their output is true, and each error is one sentence."""
+"""``replikv restore``, ``export`` and ``import``: their output is accurate, and each error is one sentence."""
 
 from __future__ import annotations
 
@@ -47,7 +47,6 @@ def read(directory: Path) -> dict[str, object]:
 
 
 def test_check_describes_a_backup_or_its_damage(backup: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """It describes the backup and confirms that it is undamaged, or reports the damage."""
     assert 0 == main(["restore", str(backup), "--check"])
     said = words(capsys.readouterr().out)
     assert f"{backup} is intact." in said
@@ -58,8 +57,9 @@ def test_check_describes_a_backup_or_its_damage(backup: Path, capsys: pytest.Cap
     assert f"replikv restore: the backup {backup} is damaged at byte" in capsys.readouterr().err
 
 
-def test_a_restored_peer_starts(backup: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """The peer starts as the output describes."""
+def test_a_restored_peer_starts_as_the_output_describes(
+    backup: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     directory = tmp_path / "new"
     assert 0 == main(["restore", str(backup), "--data-dir", str(directory), "--node-id", "n"])
     said = words(capsys.readouterr().out)
@@ -78,7 +78,7 @@ def test_a_restored_peer_starts(backup: Path, tmp_path: Path, capsys: pytest.Cap
 def test_restore_names_the_other_peers_to_restore(
     backup: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The output names the other peers to restore. The peer's own address may be in either argument."""
+    """The peer's own address may be given in either ``--members`` or ``--address``."""
     members = ["--members", "a=127.0.0.1:7001,b=127.0.0.1:7002", "c=127.0.0.1:7003"]
     assert 0 == main(["restore", str(backup), "--data-dir", str(tmp_path / "a"), "--node-id", "a", *members])
     first = words(capsys.readouterr().out)
@@ -114,8 +114,7 @@ def test_an_error_is_one_sentence_without_a_traceback(
     arguments: list[str],
     reason: str,
 ) -> None:
-    """An error is one sentence on standard error, with exit code 1 and without a traceback, and no directory is
-    created."""
+    """The error goes to standard error, the exit code is 1, and no directory is created."""
     monkeypatch.chdir(backup.parent)
     assert 1 == main(["restore", backup.name, *arguments])
     said = capsys.readouterr()
@@ -125,7 +124,9 @@ def test_an_error_is_one_sentence_without_a_traceback(
     assert [backup] == list(backup.parent.iterdir())
 
 
-def test_each_kind_of_file_has_its_command(backup: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_wrong_kind_of_file_is_identified_and_the_right_command_suggested(
+    backup: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     """An export given to ``restore``, or a backup given to ``import``, is not reported as damage."""
     assert 0 == main(["export", str(backup)])
     export = tmp_path / "export"
@@ -145,8 +146,7 @@ def test_each_kind_of_file_has_its_command(backup: Path, tmp_path: Path, capsys:
 def test_an_export_can_be_imported(
     backup: Path, tmp_path: Path, capsysbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Lines are written and read, from a file or standard input. The directory that an import creates can be
-    exported."""
+    """The import reads a file or standard input. The directory that it creates can be exported again."""
     assert 0 == main(["export", str(backup)])
     lines = capsysbinary.readouterr().out
     assert "ß".encode() in lines
@@ -170,7 +170,7 @@ def values_of(lines: bytes) -> list[object]:
     ]
 
 
-def test_import_of_lines_that_are_wrong_fails(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_import_of_invalid_lines_fails(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The error names the file and the line, and no directory is created."""
     lines = tmp_path / "lines"
     lines.write_text('{"format": "replikv-export", "format-version": 1}\n{"key": "a", "value": {"$x": 1}}\n')
@@ -188,7 +188,7 @@ def test_import_of_lines_that_are_wrong_fails(tmp_path: Path, capsys: pytest.Cap
 
 
 @pytest.mark.slow
-def test_export_ends_quietly_on_a_closed_pipe(tmp_path: Path) -> None:
+def test_export_exits_quietly_on_a_closed_pipe(tmp_path: Path) -> None:
     """When the reader closes the pipe, as ``head`` does, there is no traceback."""
     path = tmp_path / "large.backup"
 

@@ -44,7 +44,7 @@ async def deploy(location, discount=None, name=""):
         return found, await token(cluster)
 
 
-async def test_going_back_and_undoing_it_never_reuses_a_token(location, restore):
+async def test_restoring_an_old_backup_and_then_the_latest_never_reuses_a_fencing_token(location, restore):
     tokens = [(await deploy(location, discount))[1] for discount in (15, 20, 30)]
     names = await restore()
     for name, expected in ((names[0], 15), (location / names[-1], 30)):
@@ -72,7 +72,7 @@ async def test_a_one_off_backup_is_restored_with_higher_tokens(tmp_path, locatio
     assert (15, True) == (found, issued > highest)
 
 
-async def test_a_cluster_that_is_still_running_does_not_undo_the_choice(location, restore):
+async def test_a_cluster_that_is_still_running_does_not_override_a_pending_restore(location, restore):
     await deploy(location, 15)
     async with Cluster("a", backup=location) as cluster:
         await cluster.store.put("discount", 20)

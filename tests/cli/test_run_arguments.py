@@ -87,7 +87,7 @@ def test_quotes_around_a_path_are_removed(home):
 
 
 @pytest.mark.parametrize("text", ["", "~no-such-user/state"])
-def test_a_path_that_cannot_be_meant_is_rejected(text):
+def test_an_empty_path_or_an_unknown_users_home_is_rejected(text):
     with pytest.raises(ConfigurationError, match="--data-dir"):
         read_path("--data-dir", text)
 

@@ -84,7 +84,7 @@ def test_an_invalid_drain_fails_with_its_reason(cluster, services):
     "words",
     ["drain", "drain payments", "payments a:1", "pause payments a:1", "drain a b c", "resume a b --ttl 5s", "--ttl 5s"],
 )
-def test_invalid_words_are_refused_before_connecting(tmp_path, services, words):
+def test_invalid_arguments_are_rejected_before_connecting(tmp_path, services, words):
     assert "Usage:" in services(*words.split(), "--data-dir", str(tmp_path), code=2)[1]
 
 

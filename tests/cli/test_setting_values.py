@@ -1,4 +1,4 @@
-"""What a person types or imports is stored as they meant it, or refused with the expected form."""
+"""A value that a user types or imports is stored as intended, or rejected with a description of the expected format."""
 
 import dataclasses
 import datetime
@@ -106,8 +106,8 @@ def test_an_unambiguous_value_is_accepted(cluster, replikv, kind, annotation, de
     assert expected == settings.x
 
 
-def test_a_program_is_only_stopped_from_what_it_cannot_have_meant(cluster):
-    """A value that is already stored stays in effect, too."""
+def test_python_writes_are_rejected_only_if_they_cannot_be_intentional(cluster):
+    """A value that is already stored also stays in effect."""
     cluster.store["s/x"] = "2030-01-01T00:00"
     settings = cluster.bind("s/", model(datetime.datetime, AWARE))
     assert NAIVE == settings.x
@@ -128,8 +128,8 @@ def test_negative_numbers_mix_with_options(cluster, replikv):
     assert "requires an argument" in replikv("put", "a", "-1", "--ttl", code=2)
 
 
-def test_the_text_behind_a_split_value_is_listed(cluster, replikv):
-    """That is the stored text, the default, or any other that gives the same list."""
+def test_a_value_that_a_validator_splits_is_listed_with_its_source_text(cluster, replikv):
+    """That is the stored text, the default, or any other text that produces the same list."""
     trimmed = Annotated[str, AfterValidator(lambda text: [each.strip() for each in text.split(";")])]
     cluster.bind("s/", pydantic.create_model("Shop", x=(trimmed, ""))(x="a ; b"))
     cluster.store["s/x"] = "c; d"

@@ -136,7 +136,7 @@ def test_a_terminal_gets_a_wrapped_paragraph_for_each_field(shop, replikv, scree
     assert "x" * 1000 in replikv("settings", "host").out
 
 
-def test_text_narrows_the_list(shop, replikv):
+def test_a_text_argument_filters_the_list(shop, replikv):
     assert ["s/mail/host", "s/mail/password"] == [row["key"] for row in objects(replikv("settings", "MAIL", "--json"))]
     assert "the closest match is 's/discount'" in replikv("settings", "discont", code=Exit.NOT_FOUND).err
     assert "'replikv settings' lists them all" in replikv("settings", "s/zzz", code=Exit.NOT_FOUND).err

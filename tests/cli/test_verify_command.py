@@ -1,4 +1,4 @@
-"""``replikv verify`` describes a data directory, explains all damage, and changes nothing."""
+"""``replikv verify`` describes a data directory, explains any corruption, and changes nothing."""
 
 from __future__ import annotations
 
@@ -70,8 +70,8 @@ def expect(said: str, parts: Sequence[str]) -> None:
         assert part in said
 
 
-def test_a_sound_directory_is_described(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """The output has the identity of the peer, and the number of entries and snapshots."""
+def test_an_intact_directory_is_described(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The output includes the peer's identity, and its log entries and snapshots."""
     (directory / "wal" / "segment-1.tmp").write_bytes(b"half")
     said = verified(directory, capsys, 0)
     expect(
@@ -94,8 +94,10 @@ def test_a_sound_directory_is_described(directory: Path, capsys: pytest.CaptureF
     assert said.endswith("Intact.")
 
 
-def test_a_torn_write_is_no_damage(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """The output has its place, and explains that it was never acknowledged and needs no repair. The peer starts."""
+def test_a_torn_write_is_not_reported_as_damage(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The output gives its location, and explains that it was never acknowledged and needs no repair. The peer can
+    start.
+    """
     segment = max((directory / "wal").iterdir())
     used = len(segment.read_bytes().rstrip(b"\0"))
     start = (used // 512 - 2) * 512
@@ -109,8 +111,9 @@ def test_a_torn_write_is_no_damage(directory: Path, capsys: pytest.CaptureFixtur
 
 
 def test_all_damage_is_reported_with_file_and_offset(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Every segment and snapshot is checked, also after the first damage. The output explains each damage and what to
-    do."""
+    """Verification continues past the first damaged segment or snapshot. The output explains each problem and what to
+    do.
+    """
     first, second, *_ = sorted((directory / "wal").iterdir())
     older, newest = sorted((directory / "snapshots").iterdir())
     change(first, 700, b"\xff")
@@ -138,7 +141,7 @@ def test_all_damage_is_reported_with_file_and_offset(directory: Path, capsys: py
 
 
 def test_a_damaged_older_snapshot_does_not_prevent_a_start(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """A damaged older snapshot is reported as damage, although the peer starts without it."""
+    """It is still reported as damage."""
     change(min((directory / "snapshots").iterdir()), 40, b"\xff")
     said = verified(directory, capsys, 1)
     expect(said, ["the peer does not need it", "log entries 5 to 6 after it"])
@@ -147,8 +150,8 @@ def test_a_damaged_older_snapshot_does_not_prevent_a_start(directory: Path, caps
         assert storage.image.last_index() == 6
 
 
-def test_parts_that_do_not_belong_together_are_damage(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Missing files, and files of another peer, are reported with the error that a start would raise."""
+def test_missing_or_inconsistent_files_are_reported(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The output includes the error that starting the peer would raise."""
     meta = (directory / "meta").read_bytes()
     (directory / "meta").unlink()
     expect(verified(directory, capsys, 0), ["The file 'meta' is missing. No data is lost"])
@@ -169,7 +172,6 @@ def test_parts_that_do_not_belong_together_are_damage(directory: Path, capsys: p
 
 
 def test_an_uninitialized_directory_is_undamaged(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """A directory that was created but never initialized is undamaged."""
     with open_disk(tmp_path / "b") as storage:
         incarnation = storage.draw_incarnation()
     said = verified(tmp_path / "b", capsys, 0)

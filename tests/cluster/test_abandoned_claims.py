@@ -34,7 +34,9 @@ async def isolate_after(delays, peers, cluster):
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("name", ACQUISITIONS)
 @pytest.mark.parametrize("delays", [5.5, 4.5, 1.5, 0.5])
-async def test_a_timeout_holds_whenever_the_outage_begins(autojump_clock, nursery, name, delays):
+async def test_an_acquisition_times_out_promptly_no_matter_when_the_outage_begins(
+    autojump_clock, nursery, name, delays
+):
     async with running() as peers:
         cluster, other = await slow_followers(peers)
         async with other.lock("held"), other.leading("held"):

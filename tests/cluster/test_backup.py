@@ -22,8 +22,8 @@ def items_of(backup: Path) -> dict[str, Any]:
     return {line["key"]: line["value"] for line in lines}
 
 
-async def test_everything_that_was_acknowledged_is_in_it(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
-    """This holds for writes by any peer, and for a backup by any peer, also one that lags."""
+async def test_a_backup_contains_every_acknowledged_write(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
+    """This holds even if a lagging follower takes the backup."""
     async with running() as peers:
         leader = await peers.leader()
         follower = peers.without(leader)[0]
@@ -51,7 +51,7 @@ async def test_a_backup_without_a_quorum_suggests_an_export(tmp_path: Path, auto
 
 
 async def test_a_disconnected_peer_takes_no_backup(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
-    """A disconnected peer cannot know whether it has all writes."""
+    """It cannot know whether it has every write."""
     async with running(request_timeout_s=2.0) as peers:
         await peers["a"].store.put("n", 1)
         behind = (await peers.followers())[0]
@@ -62,7 +62,6 @@ async def test_a_disconnected_peer_takes_no_backup(tmp_path: Path, autojump_cloc
 
 
 async def test_a_backup_works_in_memory_and_fails_after_close(tmp_path: Path) -> None:
-    """A cluster in memory can be backed up, a closed one cannot."""
     async with Cluster("a") as cluster:
         await cluster.store.put("n", 1)
         assert isinstance(await cluster.backup(str(tmp_path / "backup")), Backup)
@@ -72,7 +71,7 @@ async def test_a_backup_works_in_memory_and_fails_after_close(tmp_path: Path) ->
 
 
 async def test_a_backup_to_a_missing_directory_names_the_path(tmp_path: Path) -> None:
-    """The error names the path as the cause, and the peer continues."""
+    """The peer keeps running."""
     async with Cluster("a") as cluster:
         with pytest.raises(StorageError, match=r"missing[/\\]backup.*; check the path"):
             await cluster.backup(tmp_path / "missing" / "backup")

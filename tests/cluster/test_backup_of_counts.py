@@ -1,4 +1,6 @@
-"""Rate limit counts alone are backed up every ten minutes, and delay the backup of nothing else."""
+"""Changes to rate limit counts alone are backed up only every ten minutes. They do not delay the backup of other
+changes.
+"""
 
 import dataclasses
 

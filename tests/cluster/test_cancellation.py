@@ -1,5 +1,6 @@
-"""Cancelled calls: before the command was sent, they have no effect. Later, they have one effect or none. They never
-block a peer."""
+"""A call that is cancelled before its command is sent has no effect. One that is cancelled later takes effect at most
+once. Neither blocks the peer.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +14,8 @@ from support.clusters import id_of, peer_of, running
 from replikv import Cluster
 
 
-async def test_a_put_cancelled_before_hand_over_is_never_applied(autojump_clock: trio.abc.Clock) -> None:
-    """Without a leader, the command is not sent, so it has no effect later."""
+async def test_a_put_cancelled_before_it_is_proposed_is_never_applied(autojump_clock: trio.abc.Clock) -> None:
+    """There is no leader yet, so the command is never sent."""
     async with running(absent="c") as peers:
         for cluster in peers.all:
             with trio.move_on_after(0.1) as scope:
@@ -28,8 +29,7 @@ async def test_a_put_cancelled_before_hand_over_is_never_applied(autojump_clock:
         assert {"a": 1, "b": 1, "c": 1} == dict(peers["a"].store.local)
 
 
-async def test_a_put_cancelled_in_the_turn_of_its_call_is_never_applied(autojump_clock: trio.abc.Clock) -> None:
-    """The driver had no turn between the call and its cancellation."""
+async def test_a_put_cancelled_before_the_driver_runs_is_never_applied(autojump_clock: trio.abc.Clock) -> None:
     async with Cluster("a") as cluster:
         await cluster.store.put("warm", 1)
         with trio.CancelScope() as scope:
@@ -42,8 +42,9 @@ async def test_a_put_cancelled_in_the_turn_of_its_call_is_never_applied(autojump
 
 @pytest.mark.slow
 async def test_cancelled_increments_do_not_disturb_exactly_once_for_other_calls(autojump_clock: trio.abc.Clock) -> None:
-    """Hundreds of calls are cancelled at any moment, beside hundreds that are not: more than the window of a
-    session."""
+    """Over a thousand calls are cancelled at random moments, among as many that complete. That is more than a session's
+    window holds.
+    """
     chance = random.Random(5)
     acknowledged = given_up = 0
 
@@ -72,8 +73,9 @@ async def test_cancelled_increments_do_not_disturb_exactly_once_for_other_calls(
 
 
 @pytest.mark.parametrize("call", ["get", "barrier", "wait_leader", "wait_ready", "snapshot"])
-async def test_a_cancelled_wait_leaves_nothing_behind(autojump_clock: trio.abc.Clock, call: str) -> None:
-    """It ends at once, and a later call works."""
+async def test_a_cancelled_wait_stops_immediately_and_a_later_call_works(
+    autojump_clock: trio.abc.Clock, call: str
+) -> None:
     async with running() as peers:
         cluster = peers["a"]
 
@@ -121,8 +123,10 @@ async def test_cancelled_waiters_are_forgotten(autojump_clock: trio.abc.Clock) -
         assert await leader.store.put("key", 3)
 
 
-async def test_a_cancelled_put_does_not_hold_large_results_for_ever(autojump_clock: trio.abc.Clock) -> None:
-    """The replicas keep results until they are acknowledged, so cancelled calls must not prevent that."""
+async def test_a_cancelled_put_does_not_make_replicas_keep_large_results_forever(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    """Replicas keep results until they are acknowledged, so a cancelled call must not block later acknowledgements."""
     async with running() as peers:
         leader = await peers.leader()
         large = b"x" * 1_000_000
@@ -141,7 +145,9 @@ async def test_a_cancelled_put_does_not_hold_large_results_for_ever(autojump_clo
 
 
 async def test_a_process_pause_does_not_shorten_later_deadlines(autojump_clock: trio.testing.MockClock) -> None:
-    """After a debugger, a suspended machine or a slow file, the next operation has its full time."""
+    """After a pause caused by a debugger, a suspended host or slow file I/O, the next operation gets its full
+    timeout.
+    """
     async with running(heartbeat_interval_s=0.02, election_timeout_s=0.1, request_timeout_s=0.5) as peers:
         leader = await peers.leader()
         await leader.store.put("key", 1)

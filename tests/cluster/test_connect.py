@@ -51,7 +51,7 @@ def test_a_command_in_a_subdirectory_shares_the_servers_settings_and_locks(monke
 
 
 @pytest.mark.portable
-def test_a_command_uses_this_hosts_data_while_the_server_is_down_and_leaves_the_job():
+def test_a_command_uses_this_hosts_data_while_the_server_is_down_and_runs_no_job():
     leave_data()
     command, shop = application()
     ran = threading.Event()
@@ -79,7 +79,7 @@ def test_a_ttl_does_not_advance_between_commands_while_the_server_is_down():
 
 
 @pytest.mark.portable
-def test_jobs_run_after_the_block_if_the_application_has_started_the_cluster():
+def test_jobs_run_after_connect_exits_if_the_application_has_started_the_cluster():
     leave_data()
     cluster, ran = Cluster.from_env(settings=SMALL), threading.Event()
     Schedule(cluster).every(days=1)(ran.set)
@@ -92,7 +92,7 @@ def test_jobs_run_after_the_block_if_the_application_has_started_the_cluster():
     cluster.close()
 
 
-def test_without_a_cluster_it_warns_and_creates_nothing(caplog):
+def test_connect_warns_and_creates_nothing_if_there_is_no_cluster(caplog):
     command, shop = application()
     with command.connect():
         assert 0 == shop.discount
@@ -141,7 +141,7 @@ async def test_a_trio_cluster_connects():
     assert 15 == shop.discount
 
 
-async def test_a_process_without_data_visits_as_a_guest_and_leaves_no_member_behind(autojump_clock):
+async def test_a_process_without_data_connects_as_a_guest_and_leaves_no_member_behind(autojump_clock):
     network, runs = MemoryNetwork(), []
     async with replikv.Cluster("a", address="a:1", transport=MemoryTransport(network)) as server:
         await server.store.put("shop/discount", 15)
@@ -156,7 +156,7 @@ async def test_a_process_without_data_visits_as_a_guest_and_leaves_no_member_beh
         assert ([], ["a"], ["shop/discount"]) == (runs, list(server.status().members), keys)
 
 
-async def test_a_cluster_that_cannot_admit_the_guest_is_an_error_not_a_reason_for_defaults(autojump_clock):
+async def test_connect_raises_instead_of_using_defaults_if_the_cluster_cannot_admit_the_guest(autojump_clock):
     async with running() as peers:
         address = peers["a"].status().members["a"].address
         await peers.kill("b")
@@ -171,14 +171,14 @@ async def test_a_cluster_that_cannot_admit_the_guest_is_an_error_not_a_reason_fo
 
 
 @pytest.mark.parametrize("arguments", [{"members": MEMBERS}, {"address": "a:1", "join": ["a:1"], "expect": 1}])
-def test_it_does_not_bootstrap_a_configured_cluster(arguments, caplog):
+def test_connect_does_not_bootstrap_a_configured_cluster(arguments, caplog):
     command, _ = application(Cluster, "a", transport=MemoryTransport(MemoryNetwork()), **arguments)
     with command.connect():
         assert "no member of a cluster answers" in caplog.text
     assert [] == os.listdir()
 
 
-def test_it_does_not_complete_a_bootstrap_that_a_server_began(caplog):
+def test_connect_does_not_complete_a_bootstrap_that_a_server_began(caplog):
     command, _ = application(Cluster, "a", members=MEMBERS, transport=MemoryTransport(MemoryNetwork()))
     with pytest.raises(TimeoutError):
         command.start(timeout_s=0.1)
@@ -190,7 +190,7 @@ def test_it_does_not_complete_a_bootstrap_that_a_server_began(caplog):
 
 
 @pytest.mark.portable
-def test_it_visits_a_server_that_does_not_share_its_directory():
+def test_connect_joins_as_a_guest_if_the_server_does_not_share_its_directory():
     arguments = {"data_dir": "state", "address": f"{HOST}:{free_ports(1)[0]}", "settings": SMALL}
     with Cluster("a", **arguments) as server:
         server.store["key"] = 1
@@ -204,7 +204,7 @@ def test_it_visits_a_server_that_does_not_share_its_directory():
 
 
 @pytest.mark.slow
-def test_without_a_quorum_it_reads_this_hosts_data_and_says_so(caplog):
+def test_connect_without_a_quorum_reads_this_hosts_data_and_logs_that(caplog):
     network = MemoryNetwork()
     servers = [application(Cluster, name, members=MEMBERS, transport=MemoryTransport(network))[0] for name in "abc"]
     with ThreadPoolExecutor() as pool:
@@ -233,7 +233,7 @@ shop = cluster.bind("shop/", Shop())
 
 
 @pytest.mark.slow
-def test_a_process_that_never_starts_its_cluster_says_so_once_if_there_is_one():
+def test_a_process_that_never_starts_an_existing_cluster_warns_once():
     assert "" == python("-c", LIVE).stderr
     leave_data()
     assert "" == python("-c", LIVE + "with cluster.connect(): pass").stderr

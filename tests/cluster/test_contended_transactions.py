@@ -1,4 +1,4 @@
-"""A peer's conflicting transactions take turns, and its other transactions do not wait for them."""
+"""A peer's conflicting transactions are retried one at a time, and its other transactions do not wait for them."""
 
 import contextlib
 
@@ -95,7 +95,7 @@ async def test_only_a_conflicting_transaction_waits_behind_a_queue(autojump_cloc
         assert 21 == await store.transact(add)
 
 
-async def test_cancelled_and_failed_transactions_pass_on_their_turn(autojump_clock):
+async def test_cancelled_and_failed_transactions_do_not_block_the_retry_queue(autojump_clock):
     async with delayed_peers() as peers:
         store, results = (await peers.leader()).store, []
 
@@ -115,7 +115,7 @@ async def test_cancelled_and_failed_transactions_pass_on_their_turn(autojump_clo
 
 
 @pytest.mark.slow
-async def test_waiting_for_a_turn_counts_towards_the_request_timeout(autojump_clock):
+async def test_time_in_the_retry_queue_counts_towards_the_request_timeout(autojump_clock):
     async with delayed_peers(request_timeout_s=3.0) as peers:
         leader, errors = await peers.leader(), []
 

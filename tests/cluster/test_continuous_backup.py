@@ -1,4 +1,4 @@
-"""``backup=``: the location follows the cluster, and a new cluster starts from it."""
+"""``backup=``: the cluster keeps its backup location up to date, and a new cluster restores from it."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ async def test_a_new_cluster_has_everything_from_before_a_clean_shutdown(autojum
 
 @pytest.mark.slow
 async def test_a_change_is_saved_within_ten_seconds_by_one_peer(autojump_clock, tmp_path, location):
-    """An idle cluster writes nothing more."""
+    """An idle cluster writes no further backups."""
     async with deployment(tmp_path, backup=location) as pods:
         await pods.begin()
         await until(lambda: saved(location), 9.5)
@@ -108,7 +108,7 @@ async def test_a_change_is_saved_within_ten_seconds_by_one_peer(autojump_clock, 
 
 @pytest.mark.slow
 async def test_a_follower_steps_in_for_a_leader_without_a_location(autojump_clock, tmp_path, location):
-    """As in the rollout that introduces the variable."""
+    """This happens during the rollout that first sets ``REPLIKV_BACKUP``."""
     async with deployment(tmp_path) as pods:
         await pods.begin()
         await pods["a"].transfer_leadership("a")
@@ -178,7 +178,7 @@ async def test_an_unreadable_location_blocks_the_bootstrap_until_it_works(autoju
 
 
 @pytest.mark.slow
-async def test_the_other_founders_restore_if_the_first_is_deleted(autojump_clock, tmp_path, location):
+async def test_the_other_initial_members_restore_if_the_first_is_deleted(autojump_clock, tmp_path, location):
     await write(location, discount=15)
     break_location(location)
     async with deployment(tmp_path, backup=location) as pods:
@@ -190,7 +190,7 @@ async def test_the_other_founders_restore_if_the_first_is_deleted(autojump_clock
 
 
 @pytest.mark.slow
-async def test_a_member_that_is_restoring_does_not_invite_a_quorum_recovery(autojump_clock, tmp_path, location):
+async def test_a_member_that_is_restoring_does_not_trigger_a_quorum_recovery(autojump_clock, tmp_path, location):
     """The location is down for so long that the waiting members are already checking whether to recover.
 
     The restoring member drops its connections. If it still claimed to be stranded, another would restore as well.
@@ -217,7 +217,9 @@ async def test_a_member_that_is_restoring_does_not_invite_a_quorum_recovery(auto
 
 
 @pytest.mark.parametrize("fault", ["damaged", "no parent"])
-async def test_a_cluster_never_starts_empty_or_older_by_mistake(autojump_clock, location, fault):
+async def test_an_unusable_backup_blocks_the_start_instead_of_giving_empty_or_older_data(
+    autojump_clock, location, fault
+):
     await write(location, discount=15)
     await write(location, discount=20)
     newest = backups(location)[-1]
@@ -354,7 +356,7 @@ async def test_a_restore_after_a_crash_is_reported_by_every_worker(autojump_cloc
             assert re.match(r"the cluster was restored \d+ s ago, and the backup was \d+ s old", worker.doctor()[0])
 
 
-async def test_the_warning_about_a_restore_ends_after_ten_minutes(autojump_clock, location):
+async def test_the_warning_about_a_restore_clears_after_ten_minutes(autojump_clock, location):
     shutil.copytree(GOLDEN / "location-1", location)
     async with Cluster(
         "a", backup=location, settings=Settings(heartbeat_interval_s=5, election_timeout_s=50)
@@ -486,7 +488,7 @@ async def test_recovery_prefers_the_backup_to_a_longer_log_that_was_never_commit
 
 @pytest.mark.slow
 async def test_recovery_keeps_a_log_that_goes_beyond_the_backup(autojump_clock, tmp_path, location):
-    """The survivor knows of neither entry that it is committed, and the backup ends between them."""
+    """The survivor does not know whether its last two entries are committed, and the backup includes only the first."""
     async with deployment(tmp_path, backup=location, workers=False) as pods:
         machines = {name: Total() for name in "abc"}
         for name, machine in machines.items():
@@ -529,7 +531,9 @@ async def test_a_url_is_opened_by_fsspec(autojump_clock):
 
 
 @pytest.mark.parametrize("emptied", [False, True])
-async def test_tokens_grow_if_an_earlier_backup_is_put_back_by_hand(autojump_clock, tmp_path, location, emptied):
+async def test_fencing_tokens_keep_increasing_if_an_earlier_backup_is_put_back_by_hand(
+    autojump_clock, tmp_path, location, emptied
+):
     """Scripts written for release 0.2.0 do this, and may have made up the file's name."""
     await write(location, discount=15)
     monday = shutil.copy(backups(location)[-1], tmp_path)
@@ -554,7 +558,7 @@ async def test_the_golden_location_is_restored(autojump_clock, location, golden)
 
 
 @pytest.mark.parametrize("wrong", ["", 5, Path("s3://bucket/shop"), "nonsense://user:hunter2@host/shop"])
-async def test_an_invalid_location_is_refused_without_its_credentials(autojump_clock, wrong):
+async def test_an_invalid_location_is_refused_without_exposing_its_credentials(autojump_clock, wrong):
     with pytest.raises(ConfigurationError, match="backup") as raised:
         Cluster("a", backup=wrong)
     assert "hunter2" not in str(raised.value)

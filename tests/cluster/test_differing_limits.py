@@ -53,10 +53,12 @@ async def has(cluster: Cluster, key: str, value: object) -> None:
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("leader", ["a", "c"])
 @pytest.mark.parametrize("larger", ["a", "ab", "abc"])
-async def test_larger_values_are_allowed_one_peer_after_the_other(
+async def test_value_limits_can_be_raised_one_peer_at_a_time(
     autojump_clock: trio.abc.Clock, larger: str, leader: str
 ) -> None:
-    """A peer with the new settings puts larger values, whatever the leader's settings are, and all members get them."""
+    """A peer with the new settings can put larger values, whatever the leader's settings are, and all members receive
+    them.
+    """
     async with running(absent="abc") as peers:
         await start_all(peers, {node_id: LARGE if node_id in larger else SMALL for node_id in "abc"})
         await lead(peers, leader)
@@ -70,10 +72,10 @@ async def test_larger_values_are_allowed_one_peer_after_the_other(
 
 
 @pytest.mark.portable
-async def test_a_member_that_comes_later_gets_larger_values_with_a_snapshot(
+async def test_a_member_with_smaller_limits_receives_larger_values_in_a_snapshot(
     autojump_clock: trio.abc.Clock, tmp_path: Path
 ) -> None:
-    """Chunks that are larger than its frames are sent in pieces, to a returning and to a joining member."""
+    """Chunks that exceed its frame limit are sent in fragments, both to a returning member and to a joining one."""
     async with running(absent="abc", disks=tmp_path) as peers:
         await start_all(peers, {"a": LARGE, "b": LARGE, "c": SMALL})
         await lead(peers, "a")
@@ -93,7 +95,6 @@ async def test_a_member_that_comes_later_gets_larger_values_with_a_snapshot(
 async def test_an_entry_above_the_outbox_limit_is_sent_as_a_snapshot(
     autojump_clock: trio.abc.Clock, tmp_path: Path
 ) -> None:
-    """If an entry does not fit the leader's outbox, the leader sends a snapshot instead."""
     async with running(absent="abc", disks=tmp_path) as peers:
         await start_all(peers, {"a": LARGE, "b": LARGE, "c": LARGE})
         await peers.shutdown("c")
@@ -111,8 +112,10 @@ async def test_an_entry_above_the_outbox_limit_is_sent_as_a_snapshot(
         await has(peers["c"], "small", 1)
 
 
-async def test_a_value_that_some_member_cannot_send_on_is_refused_at_once(autojump_clock: trio.abc.Clock) -> None:
-    """The caller gets an error that names the member, until that member accepts the value."""
+async def test_a_value_that_any_member_could_not_replicate_is_refused_immediately(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    """The error names that member."""
     async with running(absent="abc") as peers:
         await start_all(peers, {"a": LARGE, "b": LARGE, "c": TIGHT})
         for leader in "abc":
@@ -130,7 +133,7 @@ async def test_a_value_that_some_member_cannot_send_on_is_refused_at_once(autoju
 async def test_earlier_versions_are_assumed_to_have_default_limits(
     autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They do not announce limits, and do not know messages in parts."""
+    """They neither announce their limits nor support fragmented messages."""
     settings = Settings(
         value_bytes_max=18 * MIB, command_bytes_max=20 * MIB, entry_bytes_max=24 * MIB, frame_bytes_max=32 * MIB
     )
@@ -152,7 +155,9 @@ async def test_earlier_versions_are_assumed_to_have_default_limits(
 
 @pytest.mark.portable
 async def test_entries_fit_the_limits_of_all_members(autojump_clock: trio.abc.Clock) -> None:
-    """Many concurrent commands of a peer with large entries also fit a member with a small outbox."""
+    """A peer that allows large entries batches many concurrent commands, but every entry still fits a member with a
+    small outbox.
+    """
     async with running(absent="abc") as peers:
         await start_all(peers, {"a": LARGE, "b": LARGE, "c": TIGHT})
         for leader in "ac":

@@ -1,5 +1,6 @@
-"""Replicas that differ: the one that differs from the majority stops, also if it leads. Faults of the network or disk
-cause no false alarm."""
+"""A replica that diverges from the majority stops, even if it is the leader. Network and disk faults cause no false
+alarms.
+"""
 
 from __future__ import annotations
 
@@ -63,8 +64,10 @@ async def alarm(peers: Peers, odd: str) -> InternalError:
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @pytest.mark.parametrize("how", ["tells", "digests"])
-async def test_a_nondeterministic_machine_is_detected(autojump_clock: trio.abc.Clock, role: str, how: str) -> None:
-    """The difference shows in its results or in its own digest. Its peer stops, also if it leads."""
+async def test_a_nondeterministic_state_machine_is_detected(
+    autojump_clock: trio.abc.Clock, role: str, how: str
+) -> None:
+    """The divergence shows in its results or in its own digest. Its peer stops, even if it is the leader."""
     async with running(absent="abc", node_ids="abc") as peers:
         peers.may_diverge = True
         for node_id in "abc":
@@ -79,8 +82,9 @@ async def test_a_nondeterministic_machine_is_detected(autojump_clock: trio.abc.C
         assert "a majority of the voters (a, c) has" in words
 
 
-async def test_a_difference_outside_results_and_digests_stops_no_peer(autojump_clock: trio.abc.Clock) -> None:
-    """If neither results nor a digest show the difference, no peer stops."""
+async def test_a_difference_that_shows_in_neither_results_nor_digests_stops_no_peer(
+    autojump_clock: trio.abc.Clock,
+) -> None:
     async with running(absent="abc") as peers:
         for node_id in "abc":
             await peers.start(node_id, machine=Balance(int(node_id == "b")))
@@ -99,9 +103,10 @@ def flip(cluster: Cluster, key: str) -> None:
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
-async def test_a_record_that_has_changed_in_memory_is_detected(autojump_clock: trio.abc.Clock, role: str) -> None:
-    """The change is found at the latest when a put replaces the record, because the sum over all records is wrong
-    then."""
+async def test_a_record_that_is_corrupted_in_memory_is_detected(autojump_clock: trio.abc.Clock, role: str) -> None:
+    """Detection happens at the latest when a put replaces the record, because the sum over all records then differs
+    from that of the other replicas.
+    """
     async with running() as peers:
         peers.may_diverge = True
         leader = await peers.leader()
@@ -118,7 +123,7 @@ async def test_a_record_that_has_changed_in_memory_is_detected(autojump_clock: t
 
 
 async def test_a_diverged_peer_is_correct_after_a_restart(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
-    """Only its memory was wrong. Its log and snapshot are right."""
+    """Only its memory was corrupted. Its log and snapshot are intact."""
     async with running(disks=tmp_path, settings=SMALL) as peers:
         peers.may_diverge = True
         await put_many(peers["a"])
@@ -137,7 +142,7 @@ async def test_a_diverged_peer_is_correct_after_a_restart(autojump_clock: trio.a
 
 
 async def test_two_differing_voters_both_continue_and_report_it(autojump_clock: trio.abc.Clock) -> None:
-    """Of two voters nobody can tell which is right: both go on, and both say so."""
+    """With only two voters, there is no majority to decide which replica is correct."""
     async with running("ab", absent="ab") as peers:
         for node_id in "ab":
             await peers.start(node_id, machine=Balance(int(node_id == "b"), tells=True))
@@ -159,7 +164,7 @@ async def churn(peers: Peers, chance: random.Random, writers: Iterable[str]) -> 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 10))])
 async def test_no_false_alarm_on_a_bad_network(autojump_clock: trio.abc.Clock, seed: int) -> None:
-    """Frames are lost, repeated, late and reordered, and disconnected peers return by snapshots."""
+    """Frames are dropped, duplicated, delayed and reordered, and partitioned peers catch up from snapshots."""
     chance = random.Random(seed)
     async with running("abc", seed=seed, settings=dataclasses.replace(SMALL, request_timeout_s=30.0)) as peers:
         await peers.leader()
@@ -196,7 +201,7 @@ async def test_no_false_alarm_after_restarts(autojump_clock: trio.abc.Clock, tmp
 
 @pytest.mark.portable
 async def test_no_false_alarm_after_a_memory_peer_restarts(autojump_clock: trio.abc.Clock) -> None:
-    """A restarted peer in memory has no digests of its former state, and is compared from its first snapshot on."""
+    """A restarted in-memory peer has no digests of its former state, so comparisons start at its first snapshot."""
     async with running(settings=SMALL) as peers:
         for node_id in "abc":
             await put_many(peers["a"], INTERVAL + 7)
@@ -211,7 +216,6 @@ async def test_no_false_alarm_after_a_memory_peer_restarts(autojump_clock: trio.
 
 
 async def test_the_number_of_kept_digests_is_bounded(autojump_clock: trio.abc.Clock) -> None:
-    """Only digests of the last positions are kept."""
     async with Cluster("a") as cluster:
         replica = peer_of(cluster).replica
         await cluster.store.put("k", 1)

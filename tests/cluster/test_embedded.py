@@ -1,4 +1,4 @@
-"""A dead leader is replaced at once, a busy one hands over, and a quiet cluster rests."""
+"""A dead leader is replaced immediately, a busy leader transfers leadership, and an idle cluster quiesces."""
 
 import math
 
@@ -23,8 +23,8 @@ def compute(cluster, when=lambda cluster: True):
     peer_of(cluster).supervisor.driver.placement.cpu_s = cpu_s
 
 
-async def test_a_put_waits_for_no_timeout_after_a_kill_of_the_leader(autojump_clock):
-    """The followers were at rest, and the lease of one of them stays."""
+async def test_a_put_does_not_wait_for_an_election_timeout_after_the_leader_is_killed(autojump_clock):
+    """The followers were quiescent, and a lease that one of them holds survives."""
     async with running() as peers:
         leader = await peers.leader()
         store = peers.without(leader)[0].store
@@ -39,8 +39,8 @@ async def test_a_put_waits_for_no_timeout_after_a_kill_of_the_leader(autojump_cl
 
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("rested_s", [10.0, 10.33, 11.57, 12.9])
-async def test_followers_at_rest_count_the_whole_silence_of_their_leader(autojump_clock, rested_s):
-    """All frames are lost, as with a dead machine. Time limits hold as well."""
+async def test_quiescent_followers_count_all_the_time_since_they_heard_from_the_leader(autojump_clock, rested_s):
+    """Every frame is dropped, as when a host dies. Request timeouts also fire on time."""
     async with running() as peers:
         follower = (await peers.followers())[0]
         await trio.sleep(rested_s)
@@ -53,8 +53,8 @@ async def test_followers_at_rest_count_the_whole_silence_of_their_leader(autojum
             await follower.store.get("key")
 
 
-async def test_a_quiet_cluster_has_few_turns_and_wakes_at_once(autojump_clock):
-    """A follower has one for each heartbeat, and a learner gets few heartbeats. The doctors find nothing."""
+async def test_an_idle_cluster_runs_few_driver_iterations_and_wakes_immediately(autojump_clock):
+    """A follower runs one iteration per heartbeat, and a learner gets few heartbeats. ``doctor()`` reports nothing."""
     async with running() as peers:
         leader = await peers.leader()
         follower = peers.without(leader)[0]
@@ -74,8 +74,7 @@ async def test_a_quiet_cluster_has_few_turns_and_wakes_at_once(autojump_clock):
                 assert 1 == (await anext(changes)).value
 
 
-async def test_leadership_moves_to_the_voter_that_has_time(autojump_clock):
-    """And it stays there."""
+async def test_leadership_moves_from_a_busy_leader_to_the_idle_voter_and_stays_there(autojump_clock):
     async with running() as peers:
         leader = await peers.leader()
         (busy, idle), term = peers.without(leader), leader.status().term
@@ -88,8 +87,7 @@ async def test_leadership_moves_to_the_voter_that_has_time(autojump_clock):
 
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("reason", ["all are busy", "chosen by the user", "turned off"])
-async def test_a_busy_leader_stays(autojump_clock, reason):
-    """No term passes in a minute."""
+async def test_a_busy_leader_stays_if_all_are_busy_it_was_chosen_or_moving_is_disabled(autojump_clock, reason):
     async with running(settings=Settings(move_busy_leader=reason != "turned off")) as peers:
         leader = await peers.leader()
         if reason == "chosen by the user":
@@ -105,7 +103,9 @@ async def test_a_busy_leader_stays(autojump_clock, reason):
 @pytest.mark.portable
 @pytest.mark.parametrize("writing", [True, False])
 def test_a_busy_leader_does_not_keep_transferring_to_a_voter_whose_disk_hangs(writing):
-    """That voter is idle. Without writes, nothing shows that it hangs, and one transfer fails."""
+    """That voter looks idle. Without writes, nothing reveals that its disk hangs, so one transfer is attempted and
+    fails.
+    """
     with machines(busy=1.0) as (simulation, hosts):
         leader, _, hung = start(simulation, hosts)
         hung.volume.hang(simulation.now, math.inf)
@@ -117,8 +117,8 @@ def test_a_busy_leader_does_not_keep_transferring_to_a_voter_whose_disk_hangs(wr
 
 
 @pytest.mark.slow
-async def test_leadership_moves_ever_less_often_if_the_load_follows_it(autojump_clock):
-    """The application computes wherever ``is_leader`` is true."""
+async def test_leadership_transfers_back_off_if_the_load_follows_the_leader(autojump_clock):
+    """The application is busy on whichever peer has ``is_leader`` set."""
     async with running() as peers:
         term = (await peers.leader()).status().term
         for cluster in peers.all:

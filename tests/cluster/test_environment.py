@@ -1,4 +1,4 @@
-"""``Cluster.from_env()``: its variables, the cluster of one machine, and a start without a majority."""
+"""``Cluster.from_env()``: its environment variables, the single-host cluster, and starting without a quorum."""
 
 import dataclasses
 import os
@@ -49,16 +49,16 @@ def address_of(cluster):
     ],
     ids=lambda text: text[-8:],
 )
-def test_a_wrong_variable_is_named(monkeypatch, name, value):
-    """Nothing is written."""
+def test_the_error_for_an_invalid_variable_names_it(monkeypatch, name, value):
+    """Nothing is written to disk."""
     monkeypatch.setenv(f"REPLIKV_{name}", value)
     with pytest.raises(ConfigurationError, match=f"REPLIKV_{name}"):
         Cluster.from_env()
     assert [] == os.listdir()
 
 
-def test_a_first_use_keeps_its_time_limit(monkeypatch):
-    """The other member never comes. A variable that the program has read itself is no misspelling."""
+def test_a_call_that_starts_the_cluster_on_first_use_honours_its_timeout(monkeypatch):
+    """The other member never starts. A variable that the program has read itself is not reported as a misspelling."""
     monkeypatch.setenv("REPLIKV_NODE_ID", "a")
     cluster = Cluster.from_env(
         "a", members={"a": "a:1", "b": "b:1"}, transport=MemoryTransport(MemoryNetwork()), settings=SMALL
@@ -67,8 +67,8 @@ def test_a_first_use_keeps_its_time_limit(monkeypatch):
         cluster.wait_ready(timeout_s=0.1)
 
 
-def test_arguments_win_over_variables(monkeypatch, tmp_path):
-    """Variables that Kubernetes and replikv's own commands set are no misspellings."""
+def test_arguments_override_environment_variables(monkeypatch, tmp_path):
+    """Variables that Kubernetes and replikv's own commands set are not reported as misspellings."""
     for name, value in {
         "NODE": "b",
         "ADDRESS": "host:7",
@@ -85,7 +85,7 @@ def test_arguments_win_over_variables(monkeypatch, tmp_path):
 
 @pytest.mark.portable
 def test_a_local_cluster_survives_a_new_host_name_and_a_taken_port(monkeypatch, tmp_path):
-    """It starts at its first use, and the shell finds it from a directory below."""
+    """It starts on first use, and the CLI finds it from a subdirectory."""
     cluster = Cluster.from_env(settings=SMALL)
     cluster.store["greeting"] = "hello"
     host, port = address_of(cluster).split(":")
@@ -100,8 +100,8 @@ def test_a_local_cluster_survives_a_new_host_name_and_a_taken_port(monkeypatch, 
 
 
 @pytest.mark.portable
-def test_a_local_cluster_admits_no_stranger_and_no_copy_of_its_project(tmp_path):
-    """Only its user can read the secret."""
+def test_a_local_cluster_admits_neither_outsiders_nor_a_copy_of_its_project(tmp_path):
+    """Only its owner can read the secret."""
     with Cluster.from_env(data_dir="one", settings=SMALL) as one:
         one.store["key"] = 1
     shutil.copytree("one", "two")
@@ -119,8 +119,8 @@ class Shop:
 
 
 @pytest.mark.slow
-def test_workers_read_without_a_majority_and_go_on_with_one(monkeypatch):
-    """Changes are refused meanwhile. A subscription from that time misses nothing."""
+def test_workers_serve_reads_without_a_quorum_and_resume_writes_with_one(monkeypatch):
+    """Writes are refused in the meantime. A subscription made during the outage misses nothing."""
     monkeypatch.setenv("REPLIKV_MEMBERS", "a=a:1, b=b:1, c=c:1")
     network, settings = MemoryNetwork(), dataclasses.replace(SMALL, request_timeout_s=3.0)
     a, b, c, second = (Cluster.from_env(name, transport=MemoryTransport(network), settings=settings) for name in "abca")

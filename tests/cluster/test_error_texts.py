@@ -220,7 +220,7 @@ async def test_truncating_a_stored_error_does_not_expose_a_password(cluster, aut
     assert describe_job(cluster.store, "work")["last"]["error"].endswith("amqp://feed:******")
 
 
-def test_a_huge_error_is_cut_off_without_exposing_a_password():
+def test_a_huge_error_is_truncated_without_exposing_a_password():
     padding = "x" * (ERROR_CHARACTERS_MAX - len("OSError: amqp://feed:tang"))
     assert f"OSError: {padding}amqp://feed:{HIDDEN}" == error_text(OSError(padding + URL * 100_000))
 

@@ -1,4 +1,4 @@
-"""Every awaited call is cancelled at each of its checkpoints, and at each step of other tasks meanwhile."""
+"""Every awaitable call is cancelled at each of its checkpoints, and at each scheduler step of the other tasks."""
 
 from __future__ import annotations
 
@@ -35,7 +35,6 @@ def long_except(*names: str) -> list[object]:
 
 @pytest.mark.completeness
 def test_the_cases_cover_every_public_call() -> None:
-    """The cases cover exactly the public calls."""
     tested = {name for case in CASES for name in case.covers}
     assert set() == tested & OTHERWHERE
     assert sorted(without_missing_rows(public_names())) == sorted(tested | OTHERWHERE), NEEDS_A_CASE
@@ -48,7 +47,7 @@ def test_the_cases_cover_every_public_call() -> None:
 async def test_a_call_can_be_cancelled_at_any_checkpoint(
     autojump_clock: trio.abc.Clock, tmp_path: Path, case: Case
 ) -> None:
-    """At each checkpoint of the call, and at some steps in between, the state stays valid, and nothing is left."""
+    """The call is also cancelled at some of the steps in between. The state stays valid, and nothing is leaked."""
     async with scene(tmp_path) as made:
         attempts = await cancel_everywhere(made, case, own=True, stride=1)
         assert attempts > 1
@@ -58,10 +57,9 @@ async def test_a_call_can_be_cancelled_at_any_checkpoint(
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @pytest.mark.parametrize("delay_s", [0.0, 0.01])
 @pytest.mark.parametrize("case", long_except("increment"), ids=lambda case: case.name)
-async def test_cancelled_at_any_step_of_the_cluster(
+async def test_a_call_can_be_cancelled_at_any_step_of_any_peers_tasks(
     autojump_clock: trio.abc.Clock, tmp_path: Path, case: Case, role: str, delay_s: float
 ) -> None:
-    """The call is cancelled at each step of any task of any peer."""
     async with scene(tmp_path, role=role, delay_s=delay_s) as made:
         await cancel_everywhere(made, case, own=True, stride=1)
         assert await cancel_everywhere(made, case, own=False, stride=1) > 1
@@ -72,7 +70,9 @@ async def test_cancelled_at_any_step_of_the_cluster(
 async def test_a_call_can_be_cancelled_while_disconnected(
     autojump_clock: trio.abc.Clock, tmp_path: Path, case: Case, role: str
 ) -> None:
-    """The call is cancelled at once, before the peer notices the disconnection, and after an election without it."""
+    """The call is cancelled at three points: immediately, before the peer notices the partition, and after the others
+    have held an election.
+    """
     async with scene(tmp_path, role=role) as made:
         await cancel_cut_off(made, case, (0.0, 0.3, 2.5))
 
@@ -108,7 +108,7 @@ async def told_afterwards(made: Scene, step: int, own: bool) -> tuple[bool, bool
 async def test_the_outcome_of_a_cancelled_command_is_correct(
     autojump_clock: trio.abc.Clock, tmp_path: Path, role: str, stride: int
 ) -> None:
-    """The outcome is right, also if the command is still in transit."""
+    """This holds even if the command is still in transit."""
     async with scene(tmp_path, role=role, delay_s=0.01) as made:
         asked = 0
         for step in steps_of(own=False, stride=stride, seed=role):
@@ -251,10 +251,9 @@ PLANTED = {
 
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("bug", PLANTED, ids=lambda bug: bug.__name__)
-async def test_a_planted_bug_is_noticed(
+async def test_a_planted_bug_is_caught_by_the_intended_case(
     autojump_clock: trio.abc.Clock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bug: Callable[..., None]
 ) -> None:
-    """The intended case detects the bug."""
     case = next(case for case in CASES if case.name == PLANTED[bug])
 
     async def look() -> None:

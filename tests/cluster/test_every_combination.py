@@ -162,7 +162,9 @@ def test_ci_runs_a_cell_of_every_row_and_column():
 )
 @pytest.mark.slow_cases(every=SLOW_STRIDE)
 @pytest.mark.parametrize(("row", "column", "word"), [in_tier(*cell) for cell in cells()])
-async def test_a_feature_keeps_working(autojump_clock, tmp_path, row, column, word):
+async def test_a_feature_has_the_expected_state_and_keeps_working_after_each_event(
+    autojump_clock, tmp_path, row, column, word
+):
     async with deployment(tmp_path, **ONE_HOST) as pods, trio.open_nursery() as nursery:
         site = Site(pods, nursery, FEATURES[row])
         state = site.feature.states[{"full": "old", "refused": "new"}.get(word, word)]

@@ -337,7 +337,7 @@ async def check_state(kind, state, directory, slack_s):
 # A trio program shares the peer's event loop, so it cannot make a call while the peer is stalled.
 @pytest.mark.fast_cases("not_started", "running", "closed")
 @pytest.mark.parametrize("state", [state for state in PLAIN if state not in ("stalled", "forked")])
-async def test_every_operation_on_trio(autojump_clock, monkeypatch, tmp_path, state):
+async def test_every_operation_on_trio_behaves_as_documented(autojump_clock, monkeypatch, tmp_path, state):
     monkeypatch.setattr(trio.to_thread, "run_sync", call_at_once)
     await check_state(Trio, state, tmp_path, slack_s=0.01)
 
@@ -357,7 +357,7 @@ async def test_every_operation_on_trio(autojump_clock, monkeypatch, tmp_path, st
 )
 @pytest.mark.parametrize("state", [state for state in PLAIN if state != "forked"])
 @pytest.mark.parametrize("kind", [Asyncio, Threads])
-async def test_every_operation_with_the_peer_in_its_own_thread(tmp_path, kind, state):
+async def test_every_operation_with_the_peer_in_its_own_thread_behaves_as_documented(tmp_path, kind, state):
     await check_state(kind, state, tmp_path, slack_s=10)
 
 
@@ -365,5 +365,5 @@ async def test_every_operation_with_the_peer_in_its_own_thread(tmp_path, kind, s
 @pytest.mark.posix("forks")
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
 @pytest.mark.parametrize("kind", [Trio, Asyncio, Threads])
-async def test_every_operation_in_a_forked_child(tmp_path, kind):
+async def test_every_operation_in_a_forked_child_behaves_as_documented(tmp_path, kind):
     await check_state(kind, "forked", tmp_path, slack_s=10)

@@ -89,7 +89,7 @@ async def test_retries_back_off_up_to_a_limit(cluster, autojump_clock, monkeypat
         assert delay_s <= after - before <= delay_s * 1.25
 
 
-async def test_a_newer_value_replaces_the_retry_and_has_its_own(cluster, autojump_clock):
+async def test_a_newer_value_replaces_the_pending_retry_and_gets_its_own_retries(cluster, autojump_clock):
     seen = register(cluster, "db/user", ["first", "second"], retries=2)
     async with cluster:
         await trio.sleep(1.5)

@@ -1,5 +1,6 @@
-"""Effects of network faults for users: no acknowledged write is lost, no command is applied twice, and every call
-ends."""
+"""What users see under network faults: no acknowledged write is lost, no command is applied twice, and no
+call hangs.
+"""
 
 from __future__ import annotations
 
@@ -33,9 +34,12 @@ async def increment_for(
 
 
 @pytest.mark.parametrize("node_ids", ["abc", "abcde"])
-async def test_the_majority_goes_on_without_the_leader(autojump_clock: trio.abc.Clock, node_ids: str) -> None:
-    """The others elect a new leader and accept writes. After the fault, the old leader follows, and has these
-    writes."""
+async def test_the_majority_keeps_working_when_the_leader_is_partitioned(
+    autojump_clock: trio.abc.Clock, node_ids: str
+) -> None:
+    """The others elect a new leader and accept writes. When the partition heals, the old leader becomes a follower and
+    receives those writes.
+    """
     async with running(node_ids) as peers:
         old = await peers.leader()
         await old.store.put("key", "old")
@@ -76,8 +80,8 @@ async def test_a_put_in_the_minority_times_out_and_names_missing_peers(autojump_
         assert 1 == leader.store["key"]
 
 
-async def test_a_follower_cut_off_cannot_read_linearizably(autojump_clock: trio.abc.Clock) -> None:
-    """Its replica may be old, so ``get`` and ``barrier`` raise an error. Local reads still work."""
+async def test_a_partitioned_follower_cannot_read_linearizably(autojump_clock: trio.abc.Clock) -> None:
+    """Its replica may be stale, so ``get`` and ``barrier`` raise an error. Local reads still work."""
     async with running(request_timeout_s=2.0) as peers:
         follower = (await peers.followers())[0]
         await follower.store.put("key", "old")
@@ -92,8 +96,8 @@ async def test_a_follower_cut_off_cannot_read_linearizably(autojump_clock: trio.
         assert "new" == await follower.store.get("key")
 
 
-async def test_an_old_leader_that_does_not_know_it_yet_serves_no_stale_read(autojump_clock: trio.abc.Clock) -> None:
-    """While it still believes that it leads, ``get`` asks a majority, and gets no answer."""
+async def test_a_deposed_leader_that_does_not_know_it_yet_serves_no_stale_read(autojump_clock: trio.abc.Clock) -> None:
+    """While it still believes that it leads, ``get`` asks a majority for confirmation, and gets no response."""
     async with running(request_timeout_s=30.0) as peers:
         old = await peers.leader()
         await old.store.put("key", "old")
@@ -150,8 +154,8 @@ async def test_in_a_bridge_partition_writes_resume(autojump_clock: trio.abc.Cloc
 
 
 @pytest.mark.portable
-async def test_a_flap_changes_the_term_at_most_once(autojump_clock: trio.abc.Clock) -> None:
-    """A follower that returns does not depose the leader (thesis 9.6)."""
+async def test_a_flapping_follower_does_not_depose_the_leader(autojump_clock: trio.abc.Clock) -> None:
+    """The term does not change when the follower reconnects (thesis 9.6)."""
     async with running() as peers:
         leader = await peers.leader()
         term = leader.status().term
@@ -165,8 +169,8 @@ async def test_a_flap_changes_the_term_at_most_once(autojump_clock: trio.abc.Clo
         assert (term, leader) == (leader.status().term, await peers.leader())
 
 
-async def test_a_leader_that_is_back_follows(autojump_clock: trio.abc.Clock) -> None:
-    """Another leader was elected meanwhile, and stays."""
+async def test_an_old_leader_that_reconnects_does_not_cause_another_election(autojump_clock: trio.abc.Clock) -> None:
+    """It follows the leader that was elected in the meantime."""
     async with running() as peers:
         leader = await peers.leader()
         others = peers.without(leader)
@@ -194,8 +198,8 @@ async def test_a_leader_without_a_quorum_steps_down(autojump_clock: trio.abc.Clo
                 await trio.sleep(0.01)
 
 
-async def test_an_asymmetric_cut_ends_with_a_leader_that_works(autojump_clock: trio.abc.Clock) -> None:
-    """The leader can send to a majority, but receives nothing. It must not prevent an election for ever."""
+async def test_writes_resume_if_the_leader_can_send_but_not_receive(autojump_clock: trio.abc.Clock) -> None:
+    """That leader's heartbeats still reach a majority, but must not prevent an election forever."""
     async with running() as peers:
         leader = await peers.leader()
         others = peers.without(leader)
@@ -206,7 +210,9 @@ async def test_an_asymmetric_cut_ends_with_a_leader_that_works(autojump_clock: t
 
 
 async def test_a_put_in_flight_survives_a_change_of_leader(autojump_clock: trio.abc.Clock) -> None:
-    """It was forwarded to a leader that was lost before its answer. The next leader gets it, and it is applied once."""
+    """It was forwarded to a leader that was partitioned before it responded. It is sent to the next leader, and applied
+    once.
+    """
     async with running() as peers:
         leader = await peers.leader()
         followers = await peers.followers()
@@ -223,7 +229,7 @@ async def test_a_put_in_flight_survives_a_change_of_leader(autojump_clock: trio.
 
 
 async def test_a_put_goes_to_the_new_leader_as_soon_as_it_is_known(autojump_clock: trio.abc.Clock) -> None:
-    """The former leader never received it. It is sent again before its answer is overdue."""
+    """The old leader never received it. It is resent without waiting for the response to time out."""
     async with running() as peers:
         leader = await peers.leader()
         caller = peers.without(leader)[0]
@@ -237,7 +243,7 @@ async def test_a_put_goes_to_the_new_leader_as_soon_as_it_is_known(autojump_cloc
         assert trio.current_time() - known <= 0.3 * peers.settings.election_timeout_s
 
 
-async def test_a_read_whose_question_was_lost_is_asked_again(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_lost_read_index_request_is_retried(autojump_clock: trio.abc.Clock) -> None:
     """This takes less than an election timeout, with the same leader and connection."""
     async with running() as peers:
         leader = await peers.leader()
@@ -271,9 +277,10 @@ async def test_the_cluster_survives_the_permanent_loss_of_its_leader(autojump_cl
 
 
 @pytest.mark.parametrize("seed", [0, slow(1), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 10))])
-async def test_each_increment_counts_once_however_frames_fare(autojump_clock: trio.abc.Clock, seed: int) -> None:
-    """Frames are lost, repeated, late and reordered. The sum includes every successful increment, and some of the
-    unknown ones."""
+async def test_each_increment_counts_once_on_an_unreliable_network(autojump_clock: trio.abc.Clock, seed: int) -> None:
+    """Frames are dropped, duplicated, delayed and reordered. The total includes every acknowledged increment, and
+    possibly some whose outcome is unknown.
+    """
     acknowledged: list[int] = []
     unknown: list[tuple[int, int]] = []
     async with running(seed=seed, request_timeout_s=5.0) as peers:
@@ -332,8 +339,9 @@ async def disturb(peers: Peers, until: float, chance: random.Random) -> None:
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("seed", range(2))
 async def test_gets_never_go_back_in_time(autojump_clock: trio.abc.Clock, seed: int) -> None:
-    """Any peer writes growing values to one key. A ``get`` that begins after the end of another one, or after an
-    acknowledged write, never returns less."""
+    """Every peer increments one key. A ``get`` never returns less than any ``get`` or write that completed before it
+    began.
+    """
     async with running(seed=seed, request_timeout_s=5.0) as peers:
         peers.network.set_faults(loss=0.02, delay_s=(0.0, 0.02), reordering=0.05)
         until = trio.current_time() + 12

@@ -52,7 +52,7 @@ def test_hosts_that_stop_in_turn_leave_a_complete_backup(order):
 
 
 @pytest.mark.slow
-def test_a_voter_that_was_killed_earlier_casts_no_doubt():
+def test_the_backup_is_complete_even_if_a_voter_was_killed_earlier():
     with backed_up(**LARGE) as (cluster, (leader, *others)):
         cluster.kill(leader)
         assert cluster.put(others[0])
@@ -73,7 +73,7 @@ def test_a_leader_backs_up_what_was_committed_while_its_disk_hung(kind, hang_s):
         assert [] == cluster.newest_backup()[0]
 
 
-def test_a_leader_that_hands_over_to_a_running_cluster_leaves_no_mark():
+def test_a_leader_that_leaves_a_running_cluster_does_not_mark_the_backup_complete():
     with backed_up() as (cluster, (leader, *others)):
         cluster.stop(leader)
         assert cluster.put(others[0])
@@ -83,7 +83,7 @@ def test_a_leader_that_hands_over_to_a_running_cluster_leaves_no_mark():
 
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize(("number", "how"), list(itertools.product([0, 1], ["dropped", "rejected"])))
-def test_a_partitioned_voter_leaves_no_mark(number, how):
+def test_a_partitioned_voter_does_not_mark_the_backup_complete(number, how):
     """A firewall that rejects connections makes the other voters look as if they had exited."""
     with backed_up() as (cluster, hosts):
         alone = hosts.pop(number)
@@ -98,7 +98,7 @@ def test_a_partitioned_voter_leaves_no_mark(number, how):
         assert (["key/3"], False) == cluster.newest_backup()
 
 
-def test_a_voter_that_is_behind_another_leaves_no_mark():
+def test_a_voter_that_is_behind_another_does_not_mark_the_backup_complete():
     """The follower with the put has a leader when it stops, and that leader is killed."""
     with backed_up(**LARGE) as (cluster, (leader, follower, lagging)):
         cluster.site.network.partition(between([lagging], [leader]), 60.0, "test")
@@ -110,7 +110,7 @@ def test_a_voter_that_is_behind_another_leaves_no_mark():
         assert (["key/3"], False) == cluster.newest_backup()
 
 
-def test_a_follower_that_has_a_write_without_knowing_that_it_is_committed_leaves_no_mark():
+def test_a_follower_with_a_possibly_committed_write_does_not_mark_the_backup_complete():
     with backed_up(**LARGE) as (cluster, (leader, follower, other)):
         cluster.stop(other)
         follower.volume.hang(cluster.simulation.now, 0.1)
@@ -123,8 +123,8 @@ def test_a_follower_that_has_a_write_without_knowing_that_it_is_committed_leaves
         assert (["key/3"], False) == cluster.newest_backup()
 
 
-def test_a_recycled_worker_on_the_only_host_leaves_no_mark():
-    """The worker is paused before its final backup, so its successor finds no mark to withdraw."""
+def test_a_recycled_worker_on_the_only_host_does_not_mark_the_backup_complete():
+    """The worker is paused before its final backup, so its successor finds no completion marker to withdraw."""
     with backed_up(peers=1, workers=2) as (cluster, (host,)):
         host.down, recycled = True, peer_process(host)
         earlier = set(ContinuousBackup.finishing)  # left by processes that other simulations killed
@@ -138,7 +138,7 @@ def test_a_recycled_worker_on_the_only_host_leaves_no_mark():
 
 
 @pytest.mark.slow
-def test_a_worker_that_takes_over_after_the_cluster_has_stopped_keeps_the_mark():
+def test_the_backup_stays_complete_if_a_worker_takes_over_after_the_cluster_stops():
     with backed_up(**KINDS["workers"]) as (cluster, (leader, *followers)):
         cluster.stop(*followers)
         leader.down, first = True, peer_process(leader)
@@ -150,7 +150,7 @@ def test_a_worker_that_takes_over_after_the_cluster_has_stopped_keeps_the_mark()
 
 
 @pytest.mark.slow
-def test_a_host_that_is_started_alone_and_stopped_again_leaves_no_mark():
+def test_a_host_that_starts_and_stops_alone_does_not_mark_the_backup_complete():
     """It cannot tell whether the others are down, or are accepting writes on the other side of a partition."""
     with backed_up() as (cluster, hosts):
         cluster.stop(*hosts)

@@ -1,7 +1,7 @@
 """Python and type checkers detect a forgotten ``await``.
 
-That takes coroutine functions as Python knows them. An awaitable of our own, which could refuse to be a condition,
-would be hidden from ``inspect.iscoroutinefunction`` and from trio's view of what a task waits for.
+That requires native coroutine functions. A custom awaitable could raise an error when it is used as a condition, but it
+would be invisible to ``inspect.iscoroutinefunction`` and to trio's view of what a task is waiting for.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ async def main(store: Store, users: TypedStore[int]) -> None:
     ids=lambda function: function.__qualname__,
 )
 def test_every_awaitable_call_is_a_coroutine_function(function: object) -> None:
-    """So Python warns that it was never awaited."""
+    """Python then warns if the call is never awaited."""
     assert inspect.iscoroutinefunction(function)
 
 

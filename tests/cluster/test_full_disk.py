@@ -61,8 +61,10 @@ class FileOnDisk(OsFile):
         super().fdatasync()
 
 
-async def test_a_leader_without_room_hands_over(tmp_path: Path) -> None:
-    """Puts of others succeed. Its own wait until there is room, and its doctor gives the reason."""
+async def test_a_leader_that_runs_out_of_disk_space_transfers_leadership(tmp_path: Path) -> None:
+    """Puts on the other peers succeed. Its own puts wait until there is space, and its ``doctor()`` gives the
+    reason.
+    """
     disks = Disks()
     use_disk(functools.partial(DiskStorage, filesystem=disks))
     network = MemoryNetwork()
@@ -98,8 +100,10 @@ async def test_a_leader_without_room_hands_over(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_a_leader_whose_disk_hangs_hands_over(monkeypatch, tmp_path):
-    """Leases of healthy peers are renewed, puts continue, and the doctors report the disk, also that of a follower."""
+async def test_a_leader_whose_disk_hangs_transfers_leadership(monkeypatch, tmp_path):
+    """Healthy peers keep their leases, and puts continue. ``doctor()`` reports the disk on both the old leader and its
+    successor.
+    """
     disks = Disks()
     use_disk(functools.partial(DiskStorage, filesystem=disks))
     network = MemoryNetwork()
@@ -140,10 +144,10 @@ async def test_a_leader_whose_disk_hangs_hands_over(monkeypatch, tmp_path):
 
 
 @pytest.mark.posix("lowers RLIMIT_NOFILE")
-async def test_an_application_that_uses_up_the_descriptors_ends_no_peer(
+async def test_running_out_of_file_descriptors_does_not_stop_the_peer(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """Calls without a new file work. A write that needs one waits, and the doctor gives the reason."""
+    """Calls that need no new file still work. A write that needs one waits, and ``doctor()`` gives the reason."""
     monkeypatch.setattr(persister, "CHECK_S", 0.01)  # also the look whether all files are there needs none
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     async with Cluster("a", data_dir=tmp_path / "a", settings=Settings(wal_segment_bytes=1 << 20)) as cluster:

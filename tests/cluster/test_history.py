@@ -1,4 +1,4 @@
-"""The age of the history: the clock of the leader decides, and all replicas agree."""
+"""History is compacted by age according to the leader's clock, and all replicas agree on the result."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ async def test_old_revisions_are_compacted_on_all_peers(autojump_clock: trio.abc
         await peers.converge()
 
 
-async def test_a_new_leader_keeps_the_past_longer(autojump_clock: trio.abc.Clock) -> None:
-    """It does not know the age of revisions before its election, so they count from then."""
+async def test_a_new_leader_keeps_old_revisions_for_longer(autojump_clock: trio.abc.Clock) -> None:
+    """It does not know the age of revisions from before its election, so it counts their age from the election."""
     async with running(history_age_s=AGE_S) as peers:
         leader = await peers.leader()
         await leader.store.put("key", 1)
@@ -51,7 +51,7 @@ async def test_a_new_leader_keeps_the_past_longer(autojump_clock: trio.abc.Clock
 
 
 async def test_any_peer_can_compact_the_history(autojump_clock: trio.abc.Clock) -> None:
-    """Any peer can compact the history of all. A watch from an older revision gets an error."""
+    """The compaction applies to every replica, and a watch from an older revision raises CompactedError."""
     async with running() as peers:
         follower = (await peers.followers())[0]
         for number in range(1, 21):

@@ -61,7 +61,7 @@ def test_threads_and_an_asyncio_connection_write_the_hosts_snapshot(tmp_path):
 
 
 @virtual_time
-async def test_a_lagging_host_is_awaited_for_a_limited_time(autojump_clock, start, network, tmp_path):
+async def test_snapshot_waits_a_limited_time_for_a_lagging_host(autojump_clock, start, network, tmp_path):
     worker = (await start_hosts(start))["a.2"]
     await worker.transfer_leadership("b")
     network.isolate("a")
@@ -86,7 +86,7 @@ async def test_a_snapshot_needs_no_quorum(autojump_clock, start, network, tmp_pa
 
 
 @virtual_time
-async def test_callers_outwait_a_slow_snapshot_that_began_before_their_write(autojump_clock, start, tmp_path):
+async def test_a_slow_snapshot_that_began_before_a_write_does_not_satisfy_its_caller(autojump_clock, start, tmp_path):
     first, second = await start("one"), await start("one")
 
     async def check():

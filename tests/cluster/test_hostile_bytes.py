@@ -1,7 +1,7 @@
-"""Every decoder that bytes of the network reach, against a corpus, bombs, and mutants of both.
+"""Every decoder that network input can reach is fuzzed with a corpus, decoding bombs, and mutations of both.
 
-What comes out is what was sent, or the one error that the decoder has for it: nothing else, and within bounded memory
-and time. The short run takes a few hundred inputs for each decoder, the long one 200,000.
+A decoder must return what was sent or raise its one designated error, within bounded memory and time. The short run
+uses a few hundred inputs for each decoder, and the long run 200,000.
 """
 
 from __future__ import annotations
@@ -399,7 +399,7 @@ def test_decoders_survive_mutations_of_any_seed(name: str, seed: int) -> None:
 
 @pytest.mark.parametrize("name", TARGETS)
 def test_decoders_survive_truncated_input(name: str) -> None:
-    """Valid bytes are cut at any place."""
+    """Valid input is truncated at many different offsets."""
     make, corpus = TARGETS[name]
     inputs = [data[:end] for data in corpus[:12] for end in range(0, min(len(data), 400), 1 if len(data) < 60 else 31)]
     attack(make(), iter(inputs), len(inputs))
@@ -419,8 +419,8 @@ def colliding(bytes_min: int) -> bytes:
 
 
 @pytest.mark.parametrize("bomb", [nested(100_000), colliding(4_000)], ids=["nested", "colliding keys"])
-def test_53_nested_cbor_before_authentication(bomb: bytes) -> None:
-    """A handshake of up to 4 KiB costs little, and a longer one is rejected before it is decoded."""
+def test_53_a_cbor_bomb_in_a_handshake_costs_little_before_authentication(bomb: bytes) -> None:
+    """A handshake of up to 4 KiB is cheap to process, and a longer one is rejected before it is decoded."""
     attack(shake_hands_anyhow, iter([MAGIC + bomb, MAGIC + b"\xa1\x61x" + bomb]), 2, seconds_max=0.1)
     with pytest.raises(ProtocolError):
         FrameDecoder(HANDSHAKE_BYTES_MAX).feed(encode_frames([bytes(HANDSHAKE_BYTES_MAX + 1)]))
@@ -438,8 +438,8 @@ def test_nested_cbor_is_not_decoded_during_replication(bomb: bytes) -> None:
     attack(fresh_replica().apply, iter([command, command]), 2, seconds_max=0.1)
 
 
-def test_53_nested_cbor_that_is_read() -> None:
-    """Deep nesting raises an error, and does not end the process. A map of colliding keys is rejected by a put."""
+def test_53_reading_deeply_nested_cbor_raises_an_error_instead_of_crashing() -> None:
+    """Encoding a map whose keys have colliding hashes is also rejected, so a put cannot store one."""
     with pytest.raises(EncodingError):
         decode_value(nested(100_000))
     with pytest.raises(EncodingError):

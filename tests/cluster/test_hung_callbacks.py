@@ -101,7 +101,7 @@ async def test_an_on_change_callback_whose_queue_is_full_has_one_notice(autojump
         assert "the on_change callback" in only_notice(cluster)
 
 
-async def test_few_subscriptions_are_listed_and_none_that_was_cancelled(autojump_clock):
+async def test_the_number_of_notices_is_limited_and_cancelled_subscriptions_are_omitted(autojump_clock):
     async with Cluster("a") as cluster:
         keys = [f"key {number}" for number in range(NOTICES_MAX + 1)]
         subscriptions = [cluster.store.subscribe(hang, key=key) for key in keys]

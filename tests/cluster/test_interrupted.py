@@ -1,4 +1,4 @@
-"""Ctrl-C raises KeyboardInterrupt only in tasks of the application, never in those of replikv."""
+"""Ctrl-C raises KeyboardInterrupt only in the application's tasks, never in replikv's."""
 
 from __future__ import annotations
 
@@ -60,8 +60,9 @@ def free_addresses(count: int) -> list[str]:
 
 @pytest.mark.slow
 async def test_no_task_of_a_peer_can_be_interrupted(tmp_path: Path) -> None:
-    """This covers elections, puts, snapshots, leases, a joining peer and a stop, on disk and over TCP. Only a callback
-    can be interrupted."""
+    """This covers elections, puts, snapshots, leases, a joining peer and shutdown, on disk and over TCP. Only a
+    callback can be interrupted.
+    """
     unprotected: set[str] = set()
     callbacks: set[bool] = set()
     members = dict(zip("abc", free_addresses(3), strict=True))

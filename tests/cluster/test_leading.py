@@ -1,4 +1,4 @@
-"""``cluster.leading``: one process leads at a time, in the order of coming, each with a greater token."""
+"""``cluster.leading``: one process leads at a time, in order of arrival, and each gets a greater fencing token."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ def candidates(cluster: Cluster) -> list[str]:
     return [entry.value for entry in sorted(entries, key=lambda entry: entry.create_revision)]
 
 
-async def test_a_block_runs_while_it_leads(autojump_clock: trio.abc.Clock) -> None:
-    """Its key exists during that time, with its lease. The token is the create revision of the key."""
+async def test_a_leadership_holds_a_leased_key_until_its_with_block_exits(autojump_clock: trio.abc.Clock) -> None:
+    """The fencing token is the key's create revision."""
     async with running() as peers:
         cluster = peers["a"]
         async with cluster.leading("job") as leadership:
@@ -36,8 +36,8 @@ async def test_a_block_runs_while_it_leads(autojump_clock: trio.abc.Clock) -> No
         assert [] == candidates(cluster)
 
 
-async def test_leaders_follow_in_the_order_in_which_they_came(autojump_clock: trio.abc.Clock) -> None:
-    """Candidates may be on different peers or on the same one. Tokens grow."""
+async def test_candidates_lead_in_order_of_arrival(autojump_clock: trio.abc.Clock) -> None:
+    """Candidates may be on different peers or on the same one. Fencing tokens increase."""
     async with running() as peers:
         await peers.leader()
         led: list[tuple[int, int]] = []
@@ -72,15 +72,14 @@ async def test_each_name_is_a_separate_leadership(autojump_clock: trio.abc.Clock
 
 
 @pytest.mark.parametrize("name", ["", None, 1, b"job"])
-async def test_a_name_is_checked(autojump_clock: trio.abc.Clock, name: Any) -> None:
-    """An invalid name raises ConfigurationError, and nothing is proposed."""
+async def test_an_invalid_leadership_name_raises_configuration_error(autojump_clock: trio.abc.Clock, name: Any) -> None:
     async with running("a") as peers:
         with pytest.raises(ConfigurationError, match="the name of a leadership must be"):
             await peers["a"].leading(name).__aenter__()
 
 
-async def test_lost_leadership_cancels_the_body_before_another_leads(autojump_clock: trio.abc.Clock) -> None:
-    """The block of a disconnected leader raises LeaseExpiredError before the next one begins."""
+async def test_a_partitioned_leader_is_cancelled_before_the_next_one_leads(autojump_clock: trio.abc.Clock) -> None:
+    """Its ``async with`` statement raises LeaseExpiredError."""
     async with running() as peers:
         first, second = await peers.followers()
         entered = trio.Event()
@@ -104,7 +103,7 @@ async def test_lost_leadership_cancels_the_body_before_another_leads(autojump_cl
 
 
 async def test_a_leader_whose_key_is_deleted_is_deposed(autojump_clock: trio.abc.Clock) -> None:
-    """The body is cancelled as soon as its peer receives the change."""
+    """Its ``async with`` block is cancelled as soon as its peer receives the change."""
     async with running() as peers:
         first, second = peers["a"], peers["b"]
         with pytest.raises(LeaseExpiredError, match="was deleted by another process"):  # noqa: PT012
@@ -117,7 +116,7 @@ async def test_a_leader_whose_key_is_deleted_is_deposed(autojump_clock: trio.abc
 
 
 async def test_a_candidate_whose_key_is_deleted_queues_again(autojump_clock: trio.abc.Clock) -> None:
-    """It waits again, behind all others, and gets no error."""
+    """It goes to the back of the queue, and gets no error."""
     async with running("a") as peers:
         cluster = peers["a"]
         async with trio.open_nursery() as nursery:
@@ -138,7 +137,7 @@ async def lead_once(cluster: Cluster) -> None:
 
 
 async def test_a_cancelled_candidate_leaves_no_key_or_lease(autojump_clock: trio.abc.Clock) -> None:
-    """The key and the lease are deleted, and later candidates continue to wait."""
+    """Later candidates continue to wait."""
     async with running() as peers:
         led = []
 
@@ -165,7 +164,7 @@ async def test_a_cancelled_candidate_leaves_no_key_or_lease(autojump_clock: trio
 async def test_a_candidate_leads_after_all_earlier_candidates_have_left(
     autojump_clock: trio.abc.Clock,
 ) -> None:
-    """If the candidate before it leaves, it watches the next one before that, and continues to wait."""
+    """If its predecessor leaves the queue, it watches the candidate before that one, and continues to wait."""
     async with running("a") as peers:
         cluster = peers["a"]
         order: list[str] = []
@@ -207,8 +206,9 @@ async def test_a_candidate_keeps_waiting_without_a_quorum(autojump_clock: trio.a
                 await led.wait()
 
 
-async def test_an_error_of_the_body_is_not_wrapped(autojump_clock: trio.abc.Clock) -> None:
-    """The exception is not wrapped, and the leadership is released."""
+async def test_an_error_in_the_with_block_is_not_wrapped_and_releases_the_leadership(
+    autojump_clock: trio.abc.Clock,
+) -> None:
     async with running("a") as peers:
         for error in (LookupError("own"), LeaseExpiredError("of another lease"), TimeoutError("own")):
             with pytest.raises(type(error)) as caught:  # the block is the point
@@ -218,7 +218,7 @@ async def test_an_error_of_the_body_is_not_wrapped(autojump_clock: trio.abc.Cloc
         assert [] == candidates(peers["a"])
 
 
-async def test_a_cluster_that_is_closed_ends_the_block(autojump_clock: trio.abc.Clock) -> None:
+async def test_closing_the_cluster_cancels_the_leader_and_the_candidates(autojump_clock: trio.abc.Clock) -> None:
     """The leader, waiting candidates and later calls get ClusterClosedError."""
     async with running("a") as peers:
         cluster = peers["a"]
@@ -244,7 +244,9 @@ async def test_a_cluster_that_is_closed_ends_the_block(autojump_clock: trio.abc.
 
 
 async def test_a_deposed_leaders_write_is_refused(autojump_clock: trio.abc.Clock) -> None:
-    """A fenced resource rejects smaller tokens than the largest one it has seen. Here it is a value in the map."""
+    """A fenced resource rejects any token smaller than the largest that it has seen. Here, the resource is a value in
+    the map.
+    """
     async with running() as peers:
         first, second = await peers.followers()
 
@@ -276,9 +278,10 @@ async def test_a_deposed_leaders_write_is_refused(autojump_clock: trio.abc.Clock
 async def test_leadership_does_not_depend_on_callers_clocks(
     autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The time of day jumps by centuries at each call, and differs between peers. The leader keeps its leadership,
-    loses it when it is disconnected, and the next one waits for the usual time. Elsewhere, locks depended on the clocks
-    of their callers."""
+    """The wall clock jumps by decades at every call, and differs between peers. The leader keeps its leadership until
+    it is partitioned, and the next one waits for the usual time. In other systems, locks have depended on their
+    callers' clocks.
+    """
     chance = random.Random(1)
     monkeypatch.setattr("time.time", lambda: chance.uniform(0.0, 4e9))
     monkeypatch.setattr("time.time_ns", lambda: chance.randrange(4 * 10**18))
@@ -299,8 +302,9 @@ async def test_leadership_does_not_depend_on_callers_clocks(
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 10))])
 async def test_leaders_never_overlap_on_a_faulty_network(autojump_clock: trio.abc.Clock, seed: int) -> None:
-    """Peers are disconnected under competing processes, most often the cluster's leader. No two blocks overlap, tokens
-    grow, and every process leads in the end."""
+    """Peers are partitioned, most often the Raft leader, while their processes compete. No two leaderships overlap,
+    fencing tokens increase, and every process eventually leads.
+    """
     chance = random.Random(seed)
     leading: set[str] = set()
     led: list[tuple[int, str]] = []

@@ -1,4 +1,4 @@
-"""Leases expire on time, and never early, across handovers, restarts, crashes and restores."""
+"""Leases expire on time, and never early, across leadership transfers, restarts, crashes and restores."""
 
 import pytest
 import trio
@@ -98,7 +98,7 @@ async def check_expiry(peers, ttl_s, disrupt, *, every_s, adds_s):
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("write", [with_ttl, never_renewed, abandoned])
 @pytest.mark.parametrize("disrupt", [hand_over, hand_over_on_request, restart_leader, restart_from_snapshots])
-async def test_a_graceful_leader_change_adds_at_most_a_second(autojump_clock, tmp_path, write, disrupt):
+async def test_a_graceful_leader_change_delays_expiry_by_at_most_a_second(autojump_clock, tmp_path, write, disrupt):
     async with running(disks=tmp_path) as peers:
         await peers.leader()
         await write(peers["a"].store, 14)
@@ -112,14 +112,16 @@ async def test_a_graceful_leader_change_adds_at_most_a_second(autojump_clock, tm
     ("node_ids", "disrupt"),
     [("a", restart_all), ("abc", restart_all), ("abc", restart_followers_first), ("abcde", restart_followers_first)],
 )
-async def test_restarting_the_whole_cluster_adds_at_most_a_second(autojump_clock, tmp_path, node_ids, disrupt, write):
+async def test_restarting_the_whole_cluster_delays_expiry_by_at_most_a_second(
+    autojump_clock, tmp_path, node_ids, disrupt, write
+):
     async with running(node_ids, disks=tmp_path) as peers:
         await peers.leader()
         await write(peers["a"].store, 14)
         await check_expiry(peers, 14, disrupt, every_s=6, adds_s=1)
 
 
-async def test_a_leader_in_memory_records_the_time_before_it_demotes_itself(autojump_clock):
+async def test_an_in_memory_leader_checkpoints_lease_time_before_it_demotes_itself(autojump_clock):
     async with running() as peers:
         leader, follower = await peers.leader(), (await peers.followers())[0]
         await with_ttl(follower.store, 30)
@@ -132,7 +134,7 @@ async def test_a_leader_in_memory_records_the_time_before_it_demotes_itself(auto
 @pytest.mark.slow_cases(first=3)
 @pytest.mark.parametrize("write", [with_ttl, slow(never_renewed), slow(abandoned)])
 @pytest.mark.parametrize("every_s", [119, slow(65), slow(85)])
-async def test_a_crash_adds_at_most_a_minute(autojump_clock, tmp_path, write, every_s):
+async def test_a_leader_crash_delays_expiry_by_at_most_a_minute(autojump_clock, tmp_path, write, every_s):
     async with running(disks=tmp_path, settings=SLOW_TICKS) as peers:
         await peers.leader()
         await write(peers["a"].store, 200)
@@ -141,7 +143,7 @@ async def test_a_crash_adds_at_most_a_minute(autojump_clock, tmp_path, write, ev
 
 
 @pytest.mark.portable
-async def test_handovers_do_not_keep_a_dead_holders_lock_alive(autojump_clock):
+async def test_leadership_transfers_do_not_keep_a_dead_holders_lock_alive(autojump_clock):
     async with running() as peers:
         await peers.leader()
         await never_renewed(peers["a"].store, 30)
@@ -210,7 +212,9 @@ async def test_regular_renewals_stay_out_of_the_log(autojump_clock, interval_s):
 
 
 @pytest.mark.parametrize(("uses_ttls", "version"), [(False, 2), (True, 5)])
-async def test_a_held_lock_survives_handovers_and_needs_no_new_command_version(autojump_clock, uses_ttls, version):
+async def test_a_held_lock_survives_leadership_transfers_and_needs_no_new_command_version(
+    autojump_clock, uses_ttls, version
+):
     async with running() as peers, peers["a"].lock("job", ttl_s=60) as held:
         if uses_ttls:
             await with_ttl(peers["a"].store, 1)
@@ -284,7 +288,7 @@ async def test_restarting_one_follower_writes_no_checkpoint(autojump_clock, tmp_
         assert {} == peer_of(leader).replica.map.leases.deadlines_ms
 
 
-async def test_a_handover_splits_many_deadlines_over_several_entries(autojump_clock):
+async def test_a_leadership_transfer_splits_many_deadlines_over_several_entries(autojump_clock):
     async with running(command_bytes_max=8192, value_bytes_max=1024, entry_bytes_max=9216) as peers:
         store = (await peers.leader()).store
         await store.put("enables-checkpoints", 1, ttl_s=1)
@@ -299,9 +303,7 @@ async def test_a_handover_splits_many_deadlines_over_several_entries(autojump_cl
         assert [] == store.leases()
 
 
-async def test_checkpoints_trigger_no_backup_and_a_restore_continues_the_count_of_keys(
-    autojump_clock, tmp_path, monkeypatch
-):
+async def test_checkpoints_trigger_no_backup_and_a_restore_resumes_each_keys_ttl(autojump_clock, tmp_path, monkeypatch):
     monkeypatch.setattr(trio.to_thread, "run_sync", call_at_once)
     async with Cluster("a", backup=tmp_path, settings=SLOW_TICKS) as cluster:
         await with_ttl(cluster.store, 1000)

@@ -46,9 +46,10 @@ async def test_a_lease_saves_a_round_trip(
 
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("seed", range(3))
-async def test_a_leader_that_is_cut_off_reads_nothing_stale(autojump_clock: trio.abc.Clock, seed: int) -> None:
-    """It answers by its lease for a while, but never returns a value that another leader has replaced before the read
-    began."""
+async def test_a_partitioned_leader_serves_no_stale_read(autojump_clock: trio.abc.Clock, seed: int) -> None:
+    """It serves reads from its lease for a while, but never returns a value that another leader replaced before the
+    read began.
+    """
     async with running("abc", lease_reads=True, seed=seed) as peers, trio.open_nursery() as nursery:
         await peers["a"].store.put("k", 0)
         old = await peers.leader()
@@ -85,9 +86,10 @@ async def test_a_leader_that_is_cut_off_reads_nothing_stale(autojump_clock: trio
         nursery.cancel_scope.cancel()
 
 
-async def test_differing_promises_disable_lease_reads(autojump_clock: trio.abc.Clock) -> None:
-    """While a longer election timeout is introduced, other peers vote earlier than the leader assumes. So it asks a
-    majority."""
+async def test_followers_with_a_shorter_election_timeout_disable_lease_reads(autojump_clock: trio.abc.Clock) -> None:
+    """While a longer election timeout is being rolled out, the other peers may vote earlier than the leader assumes.
+    The leader therefore confirms each read with a majority.
+    """
     settings = Settings(lease_reads=True)
     async with running("abc", absent="abc", settings=settings) as peers:
         await peers.start("a", settings=dataclasses.replace(settings, election_timeout_s=10.0))
@@ -135,8 +137,10 @@ async def test_peers_must_stay_down_for_the_old_timeout_when_they_shorten_it(
 
 
 @pytest.mark.parametrize(("heartbeat_s", "leased"), [(0.1, True), (0.25, False)])
-def test_a_leader_uses_no_lease_if_followers_have_another_heartbeat_interval(heartbeat_s, leased):
-    """Their promises may be one of their own ticks short, although the election timeouts are equal."""
+def test_a_leader_uses_no_lease_if_followers_have_a_different_heartbeat_interval(heartbeat_s, leased):
+    """A follower's promise not to vote may fall short by one of its own ticks, even though the election timeouts are
+    equal.
+    """
     with machines(lease_reads=True) as (simulation, hosts):
         for host in hosts[1:]:
             host.settings = dataclasses.replace(host.settings, heartbeat_interval_s=heartbeat_s)

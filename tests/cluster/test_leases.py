@@ -1,4 +1,4 @@
-"""Leases on whole clusters: any leader renews them, holders stop in time, and only the leader ends them."""
+"""Leases in a running cluster: any leader renews them, holders stop in time, and only the leader expires them."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ async def wait_gone(cluster: Cluster, key: str, *, within_s: float = HEALED_S) -
     return trio.current_time()
 
 
-async def test_keys_vanish_when_the_block_ends(autojump_clock: trio.abc.Clock) -> None:
-    """They are deleted on every peer. Within the block, they stay for many times the time to live."""
+async def test_leased_keys_are_deleted_when_the_with_block_exits(autojump_clock: trio.abc.Clock) -> None:
+    """They are deleted on every peer. Until then, they last for several times the TTL."""
     async with running() as peers:
         holder = (await peers.followers())[0]
         async with holder.store.lease(ttl_s=3.0) as lease:
@@ -43,8 +43,8 @@ async def test_keys_vanish_when_the_block_ends(autojump_clock: trio.abc.Clock) -
         assert [{}] * 3 == [dict(cluster.store.local) for cluster in peers.all]
 
 
-async def test_keys_vanish_when_the_process_dies(autojump_clock: trio.abc.Clock) -> None:
-    """The leader ends the lease when its time is over, and watches get an expiry."""
+async def test_leased_keys_expire_when_the_holders_process_dies(autojump_clock: trio.abc.Clock) -> None:
+    """The leader expires the lease when its TTL runs out, and subscribers get an expire event."""
     async with running() as peers:
         holder, other = await peers.followers()
         kinds: list[str] = []
@@ -60,7 +60,7 @@ async def test_keys_vanish_when_the_process_dies(autojump_clock: trio.abc.Clock)
 
 
 async def test_leased_keys_are_deleted_when_the_application_is_cancelled(autojump_clock: trio.abc.Clock) -> None:
-    """The blocks of the lease and of the cluster end together, and the keys are deleted at once."""
+    """The lease's and the cluster's context managers exit together, and the keys are deleted immediately."""
     async with running("abc", absent="c") as peers:
         with trio.CancelScope() as scope:
             async with peers.make("c") as cluster, cluster.store.lease(ttl_s=600.0) as lease:
@@ -78,8 +78,9 @@ async def test_leased_keys_are_deleted_when_the_application_is_cancelled(autojum
 async def test_a_disconnected_holder_stops_before_its_lease_expires(
     autojump_clock: trio.abc.Clock, on_leader: bool
 ) -> None:
-    """Its body is cancelled while the other peers still have the key. This also holds if its own peer was the
-    leader."""
+    """Its ``async with`` block is cancelled while the other peers still have the key. This holds even if its own peer
+    was the leader.
+    """
     async with running() as peers:
         holder = await peers.leader() if on_leader else (await peers.followers())[0]
         other = peers.without(holder)[0]
@@ -99,7 +100,7 @@ async def test_a_disconnected_holder_stops_before_its_lease_expires(
 
 
 @pytest.mark.portable
-async def test_a_lease_outlives_leaders(autojump_clock: trio.abc.Clock) -> None:
+async def test_leases_survive_repeated_leader_changes(autojump_clock: trio.abc.Clock) -> None:
     """Ten leaders in a row are disconnected for a while, and every holder keeps its lease."""
     async with running("abcde") as peers:
         await peers.leader()
@@ -130,8 +131,8 @@ async def test_a_lease_outlives_leaders(autojump_clock: trio.abc.Clock) -> None:
             nursery.cancel_scope.cancel()
 
 
-async def test_a_new_leader_grants_full_time(autojump_clock: trio.abc.Clock) -> None:
-    """Elsewhere, the time to live was lost or reset when the leader changed (etcd#20273)."""
+async def test_a_new_leader_gives_a_lease_its_full_ttl(autojump_clock: trio.abc.Clock) -> None:
+    """In etcd, the TTL was lost or reset when the leader changed (etcd#20273)."""
     async with running() as peers:
         old = await peers.leader()
         lease = await old.store.grant_lease(8.0)
@@ -166,8 +167,9 @@ async def test_a_reelected_leader_forgets_its_earlier_deadlines(autojump_clock: 
 
 @pytest.mark.slow
 async def test_an_old_leader_expires_no_lease(autojump_clock: trio.abc.Clock) -> None:
-    """A disconnected leader believes that all leases are over, while the others renew them with the new leader. When it
-    is back, no lease ends. Elsewhere, an old leader ended leases (etcd#12528, #15247)."""
+    """A partitioned leader believes that every lease has run out, while the holders renew them with the new leader. No
+    lease expires when it reconnects. In etcd, an old leader expired such leases (etcd#12528, #15247).
+    """
     async with running() as peers:
         old = await peers.leader()
         holder = peers.without(old)[0]
@@ -215,8 +217,8 @@ async def test_leases_do_not_expire_without_a_quorum(autojump_clock: trio.abc.Cl
 @pytest.mark.slow
 @pytest.mark.slow_cases(first=1)
 @pytest.mark.parametrize("seed", range(3))
-async def test_bad_networks_cost_no_lease(autojump_clock: trio.abc.Clock, seed: int) -> None:
-    """Frames are lost, repeated, late and reordered, and renewed leases stay."""
+async def test_renewed_leases_survive_an_unreliable_network(autojump_clock: trio.abc.Clock, seed: int) -> None:
+    """Frames are dropped, duplicated, delayed and reordered."""
     async with running(seed=seed) as peers:
         peers.network.set_faults(loss=0.1, delay_s=(0.0, 0.05), duplication=0.1, reordering=0.1)
         await peers.leader()
@@ -235,8 +237,8 @@ async def test_bad_networks_cost_no_lease(autojump_clock: trio.abc.Clock, seed: 
 
 
 @pytest.mark.slow
-async def test_ten_thousand_leases_end_by_themselves(autojump_clock: trio.abc.Clock) -> None:
-    """They end at about the same time, their keys are deleted within seconds, and puts continue."""
+async def test_ten_thousand_leases_expire_together_without_blocking_writes(autojump_clock: trio.abc.Clock) -> None:
+    """Their keys are deleted within seconds."""
     async with running() as peers:
         leader = await peers.leader()
         count = 10_000
@@ -260,7 +262,7 @@ async def test_ten_thousand_leases_end_by_themselves(autojump_clock: trio.abc.Cl
 
 @pytest.mark.slow
 async def test_a_large_lease_survives_a_restart_of_all_peers(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
-    """Snapshots contain it, also while it is ending, and the next leader continues with it."""
+    """The lease has 3,000 keys. The snapshot contains it, and the next leader expires it."""
     async with running(disks=tmp_path, operations_per_command_max=100) as peers:
         leader = await peers.leader()
         lease = await leader.store.grant_lease(5.0)
@@ -281,7 +283,6 @@ async def test_a_large_lease_survives_a_restart_of_all_peers(autojump_clock: tri
 
 
 async def test_a_cluster_of_one_renews_and_expires_leases(autojump_clock: trio.abc.Clock) -> None:
-    """A single peer renews its own leases, and ends those that are not renewed."""
     async with running("a") as peers:
         store = peers["a"].store
         async with store.lease(ttl_s=2.0) as lease:
@@ -295,8 +296,9 @@ async def test_a_cluster_of_one_renews_and_expires_leases(autojump_clock: trio.a
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 10))])
 async def test_holders_of_a_leased_key_never_overlap(autojump_clock: trio.abc.Clock, seed: int) -> None:
-    """Tasks compete for a key with a lease, while peers are disconnected and leaders change. No two holders overlap by
-    their own blocks."""
+    """Tasks compete for a leased key while peers are partitioned and leaders change. No two of them ever believe that
+    they hold it at the same time.
+    """
     chance = random.Random(seed)
     holding: set[str] = set()
     held: list[str] = []
@@ -374,7 +376,7 @@ async def test_renewals_wait_for_a_leader_whose_disk_is_behind(autojump_clock, c
 
 @pytest.mark.portable
 async def test_mass_expiry_respects_entry_and_frame_limits(autojump_clock: trio.abc.Clock) -> None:
-    """This holds for small limits, and for any number of commands."""
+    """The limits are small, and the expiry takes hundreds of commands."""
     settings = Settings(
         value_bytes_max=1024,
         key_bytes_max=64,

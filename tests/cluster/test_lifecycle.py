@@ -1,4 +1,4 @@
-"""How a cluster begins and ends: as a block, in a nursery, cancelled, failing, closed."""
+"""How a cluster starts and stops: as a context manager or in a nursery, and on cancellation, failure or shutdown."""
 
 # ruff: noqa: PT012  # a whole block raises
 
@@ -59,8 +59,8 @@ class Unversioned(StateMachine):
 # -- the block and the nursery -----------------------------------------------------------------------------------------
 
 
-async def test_run_in_a_nursery_and_shutdown(autojump_clock: trio.abc.Clock) -> None:
-    """After ``shutdown``, the cluster has ended, and later calls raise an error."""
+async def test_a_cluster_run_in_a_nursery_stops_on_shutdown(autojump_clock: trio.abc.Clock) -> None:
+    """A second ``shutdown`` does nothing, and other calls raise ClusterClosedError."""
     cluster = Cluster("a")
     async with trio.open_nursery() as nursery:
         await nursery.start(cluster.run)
@@ -71,8 +71,8 @@ async def test_run_in_a_nursery_and_shutdown(autojump_clock: trio.abc.Clock) -> 
             cluster.status()
 
 
-async def test_shutdown_inside_the_block_lets_the_body_continue(autojump_clock: trio.abc.Clock) -> None:
-    """The body continues with a closed cluster, and the block ends normally."""
+async def test_shutdown_inside_the_with_block_does_not_cancel_the_block(autojump_clock: trio.abc.Clock) -> None:
+    """The code continues with a closed cluster, and the block exits normally."""
     async with Cluster("a") as cluster:
         await cluster.store.put("key", 1)
         await cluster.shutdown()
@@ -80,8 +80,8 @@ async def test_shutdown_inside_the_block_lets_the_body_continue(autojump_clock: 
             await cluster.store.put("key", 2)
 
 
-async def test_a_stopped_driver_takes_no_further_turn(autojump_clock: trio.abc.Clock) -> None:
-    """The transport has ended, too, so a later turn could neither send nor start anything."""
+async def test_a_stopped_driver_ignores_further_ticks(autojump_clock: trio.abc.Clock) -> None:
+    """The transport has stopped too, so another iteration could neither send nor start anything."""
     async with running() as peers:
         follower = (await peers.followers())[0]
         driver = peer_of(follower).supervisor.driver
@@ -94,7 +94,9 @@ async def test_a_stopped_driver_takes_no_further_turn(autojump_clock: trio.abc.C
 
 
 async def test_a_running_cluster_can_be_entered_but_not_run(autojump_clock: trio.abc.Clock) -> None:
-    """The inner block uses the same peer, and does not end it. After the end, a peer in memory starts empty."""
+    """A nested ``async with`` uses the same peer, and does not stop it. Once stopped, an in-memory peer
+    restarts empty.
+    """
     cluster = Cluster("a")
     async with cluster:
         async with cluster:
@@ -107,7 +109,7 @@ async def test_a_running_cluster_can_be_entered_but_not_run(autojump_clock: trio
 
 
 async def test_a_cluster_shut_down_before_its_start_never_starts(autojump_clock: trio.abc.Clock) -> None:
-    """So an application can stop early without its own flag."""
+    """This lets an application stop early without a flag of its own."""
     cluster = Cluster("a")
     await cluster.shutdown()
     with pytest.raises(ClusterClosedError):
@@ -131,7 +133,7 @@ EVERY_AWAIT: dict[str, Callable[[Cluster], Awaitable[object]]] = {
 
 
 async def test_calls_raise_on_a_cluster_that_is_not_open(autojump_clock: trio.abc.Clock) -> None:
-    """Before and after the block, every call raises ClusterClosedError, except for is_leader, which is False."""
+    """Before the start and after the shutdown, every call raises ClusterClosedError, and ``is_leader`` is False."""
     cluster = Cluster("a")
     for when in ("before", "after"):
         assert not cluster.is_leader
@@ -180,8 +182,9 @@ async def test_a_put_in_flight_at_close_has_an_unknown_outcome(autojump_clock: t
             await peers.shutdown(id_of(leader))
 
 
-async def test_a_watch_ends_with_the_cluster(autojump_clock: trio.abc.Clock) -> None:
-    """Its reader gets the waiting changes, then ClusterClosedError."""
+async def test_a_watch_yields_its_pending_changes_and_then_raises_when_the_cluster_closes(
+    autojump_clock: trio.abc.Clock,
+) -> None:
     closing = trio.Event()
     async with trio.open_nursery() as nursery:
         async with Cluster("a") as cluster:
@@ -210,8 +213,8 @@ async def settled(nursery: trio.Nursery) -> bool:
 # -- errors of the body ------------------------------------------------------------------------------------------------
 
 
-async def test_an_exception_of_the_body_is_not_wrapped(autojump_clock: trio.abc.Clock) -> None:
-    """It is the same object, not in a group, and the cluster is closed."""
+async def test_an_exception_in_the_with_block_is_not_wrapped(autojump_clock: trio.abc.Clock) -> None:
+    """The same object propagates, not an exception group, and the cluster is closed."""
     error = BodyError("mine")
     cluster = Cluster("a")
     with pytest.raises(BodyError) as caught:
@@ -222,8 +225,9 @@ async def test_an_exception_of_the_body_is_not_wrapped(autojump_clock: trio.abc.
         cluster.status()
 
 
-async def test_an_exception_group_of_the_body_is_unchanged(autojump_clock: trio.abc.Clock) -> None:
-    """The group of a nursery in the body is neither flattened nor wrapped."""
+async def test_an_exception_group_in_the_with_block_is_neither_flattened_nor_wrapped(
+    autojump_clock: trio.abc.Clock,
+) -> None:
     error = ExceptionGroup("mine", [BodyError("one"), BodyError("two")])
     with pytest.raises(ExceptionGroup) as caught:
         async with Cluster("a"):
@@ -235,7 +239,7 @@ async def test_an_exception_group_of_the_body_is_unchanged(autojump_clock: trio.
 async def test_an_outer_cancellation_closes_the_cluster_and_propagates(
     autojump_clock: trio.abc.Clock, nested: bool
 ) -> None:
-    """This also holds with a nursery in the body, which raises its cancellations in a group."""
+    """This holds even if the ``async with`` block contains a nursery, which raises its cancellations in a group."""
     cluster = Cluster("a")
     with trio.move_on_after(1.0) as scope:
         async with cluster:
@@ -251,8 +255,8 @@ async def test_an_outer_cancellation_closes_the_cluster_and_propagates(
         cluster.status()
 
 
-async def test_an_error_of_a_body_that_is_cancelled_is_not_lost(autojump_clock: trio.abc.Clock) -> None:
-    """The error is raised unchanged, also if the cancellation reaches the peer while it stops."""
+async def test_an_exception_in_a_cancelled_with_block_is_not_lost(autojump_clock: trio.abc.Clock) -> None:
+    """It propagates unchanged, even if the cancellation reaches the peer during its shutdown."""
     error = BodyError("mine")
     with pytest.raises(BodyError) as caught, trio.CancelScope() as scope:
         async with Cluster("a"):
@@ -262,7 +266,7 @@ async def test_an_error_of_a_body_that_is_cancelled_is_not_lost(autojump_clock: 
 
 
 async def test_a_cancelled_start_leaves_no_open_file(tmp_path: Path) -> None:
-    """No file is left open, so the directory can be used at once."""
+    """The directory can be used again immediately."""
     with trio.CancelScope() as scope:
         scope.cancel()
         async with Cluster("a", data_dir=tmp_path):
@@ -275,7 +279,7 @@ async def test_a_cancelled_start_leaves_no_open_file(tmp_path: Path) -> None:
 @pytest.mark.portable
 @pytest.mark.parametrize("attempt", range(5))  # tasks take turns in an order of chance
 async def test_a_start_can_be_cancelled_at_any_step(autojump_clock: trio.abc.Clock, attempt: int) -> None:
-    """If the body is entered, the cluster is open. Only Cancelled is raised."""
+    """If the ``async with`` block is entered, the cluster is open. Nothing but Cancelled is raised."""
     for step in itertools.count(1):
         cancelling = CancelAtStep(step)
         with cancelling.counting():
@@ -290,8 +294,8 @@ async def test_a_start_can_be_cancelled_at_any_step(autojump_clock: trio.abc.Clo
 
 
 @pytest.mark.parametrize("on_disk", [False, True])
-async def test_a_cancelled_body_can_use_the_cluster_to_clean_up(tmp_path: Path, on_disk: bool) -> None:
-    """In a shield, the body can use the cluster, which is closed afterwards."""
+async def test_a_cancelled_with_block_can_still_use_the_cluster_to_clean_up(tmp_path: Path, on_disk: bool) -> None:
+    """The cleanup runs in a shielded scope, and the cluster closes afterwards."""
     data_dir = tmp_path if on_disk else None
     with trio.CancelScope() as scope:
         async with Cluster("a", data_dir=data_dir) as cluster:
@@ -403,10 +407,10 @@ async def lead_on(cluster: Cluster) -> None:
     "body",
     [sleep_in_nursery, put_on, put_in_nursery, read_on, watch_on, hold_on, put_on_under_a_lease, lead_on],
 )
-async def test_a_failing_disk_ends_the_body_and_leaves_as_itself(
+async def test_a_disk_failure_cancels_the_with_block_and_is_raised_unwrapped(
     disk: FailingDisk, tmp_path: Path, body: Callable[[Cluster], Awaitable[None]]
 ) -> None:
-    """The error of the disk is raised, whatever the body waits for, also if that call fails with the disk."""
+    """This holds whatever the block is waiting for, even if that call also fails because of the disk."""
     async with trio.open_nursery() as nursery:
         with pytest.raises(StorageError, match="cannot sync"):
             async with Cluster("a", data_dir=tmp_path) as cluster:
@@ -421,8 +425,9 @@ async def put_in_vain(cluster: Cluster) -> None:
         await cluster.store.put("key", 2)
 
 
-async def test_errors_of_peer_and_body_are_raised_as_a_group(disk: FailingDisk, tmp_path: Path) -> None:
-    """The group has the error of the body and that of the disk."""
+async def test_errors_from_both_the_peer_and_the_with_block_are_raised_as_a_group(
+    disk: FailingDisk, tmp_path: Path
+) -> None:
     with pytest.raises(ExceptionGroup) as caught:
         async with Cluster("a", data_dir=tmp_path) as cluster:
             await cluster.store.put("key", 1)
@@ -436,7 +441,7 @@ async def test_errors_of_peer_and_body_are_raised_as_a_group(disk: FailingDisk, 
 
 
 async def test_run_raises_a_disk_error_unwrapped(disk: FailingDisk, tmp_path: Path) -> None:
-    """In a nursery of the caller, the error is only in the group of that nursery."""
+    """The only exception group around the error is that of the caller's nursery."""
     with pytest.raises(ExceptionGroup) as caught:
         async with trio.open_nursery() as nursery:
             cluster = Cluster("a", data_dir=tmp_path)
@@ -496,14 +501,13 @@ class FailingTransport(MemoryTransport):
 
 
 async def test_a_transport_error_is_raised_unwrapped(autojump_clock: trio.abc.Clock) -> None:
-    """The error ends the peer, so it does not continue without its transport."""
+    """The error stops the peer, which must not keep running without its transport."""
     with pytest.raises(RuntimeError, match="the transport is broken"):
         async with Cluster("a", transport=FailingTransport()):
             await trio.sleep_forever()
 
 
 async def test_an_address_that_is_taken_fails_the_start(autojump_clock: trio.abc.Clock) -> None:
-    """The block is not entered."""
     network = MemoryNetwork()
     async with Cluster("a", transport=MemoryTransport(network)):
         with pytest.raises(OSError, match="listen"):
@@ -515,7 +519,7 @@ async def test_an_address_that_is_taken_fails_the_start(autojump_clock: trio.abc
 
 
 async def test_a_directory_alone_is_enough_to_start_again(tmp_path: Path) -> None:
-    """It has the identity, the members and the data."""
+    """The data directory holds the identity, the members and the data."""
     async with Cluster("a", data_dir=tmp_path) as cluster:
         await cluster.store.put("key", {"nested": [1, 2]})
         before = cluster.status()
@@ -569,7 +573,7 @@ async def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
 async def test_arguments_that_contradict_the_disk_are_refused(
     tmp_path: Path, arguments: dict[str, object], named: tuple[str, str]
 ) -> None:
-    """ConfigurationError has the directory, the argument and the data on disk."""
+    """The ConfigurationError names the directory, the argument and the value on disk."""
     members = {"a": "m-a", "b": "m-b", "c": "m-c"}
     async with Cluster("a", members=members, data_dir=tmp_path, transport=MemoryTransport()):
         pass
@@ -582,8 +586,8 @@ async def test_arguments_that_contradict_the_disk_are_refused(
         pass  # the directory is as it was, and not locked
 
 
-async def test_another_address_moves_the_peer(tmp_path: Path) -> None:
-    """This is not a contradiction. The new address is stored, and ``listen`` follows it."""
+async def test_restarting_with_a_different_address_moves_the_peer(tmp_path: Path) -> None:
+    """A different address does not contradict the disk. It is stored, and ``listen`` follows it."""
     async with Cluster("a", address="m-a", data_dir=tmp_path, transport=MemoryTransport()):
         pass
     async with Cluster(data_dir=tmp_path, address="elsewhere", transport=MemoryTransport()) as cluster:
@@ -596,7 +600,7 @@ async def test_another_address_moves_the_peer(tmp_path: Path) -> None:
 
 
 async def test_a_separate_listen_address_survives_a_move(tmp_path: Path) -> None:
-    """A separate listen address stays the same when the peer moves, and can be changed alone."""
+    """It can also be changed on its own."""
     async with Cluster("a", address="m-a", listen="any", data_dir=tmp_path, transport=MemoryTransport()):
         pass
     async with Cluster(data_dir=tmp_path, address="elsewhere", transport=MemoryTransport()) as cluster:
@@ -605,8 +609,8 @@ async def test_a_separate_listen_address_survives_a_move(tmp_path: Path) -> None
         assert ("elsewhere", "other") == (peer_of(cluster).identity.address, peer_of(cluster).identity.listen)
 
 
-async def test_the_first_start_needs_a_name(tmp_path: Path) -> None:
-    """The error explains that the directory is empty, so the node id is missing."""
+async def test_the_first_start_needs_a_node_id(tmp_path: Path) -> None:
+    """An empty data directory cannot supply one, and the error says so."""
     with pytest.raises(ConfigurationError, match="first start"):
         async with Cluster(data_dir=tmp_path):
             pytest.fail("entered")
@@ -642,14 +646,14 @@ async def test_a_directory_that_is_a_file_is_refused(tmp_path: Path) -> None:
         ({"node_id": "a", "data_dir": 5}, "data_dir must be a path, not 5"),
     ],
 )
-def test_arguments_that_contradict_each_other_are_refused(arguments: dict[str, object], match: str) -> None:
+def test_invalid_or_contradictory_arguments_are_refused(arguments: dict[str, object], match: str) -> None:
     """They are rejected when the cluster is created, before anything is opened."""
     with pytest.raises(ConfigurationError, match=match):
         Cluster(**arguments)  # type: ignore[arg-type]  # the mistakes under test
 
 
-async def test_a_cluster_shows_its_node_id(autojump_clock: trio.abc.Clock) -> None:
-    """In a notebook, a debugger and the output of a failed test, peers can be told apart."""
+async def test_the_repr_of_a_started_cluster_shows_its_node_id(autojump_clock: trio.abc.Clock) -> None:
+    """This tells peers apart in a notebook, a debugger or the output of a failed test."""
     cluster = Cluster("a")
     assert "<Cluster, not started>" == repr(cluster)
     async with cluster:

@@ -1,5 +1,6 @@
-"""Limits that all replicas enforce: each can be reached, also on a follower. Commands that make the state smaller
-always work."""
+"""Limits that every replica enforces, whether a write comes from the leader or a follower. Commands that shrink the
+state always succeed.
+"""
 
 from __future__ import annotations
 
@@ -108,7 +109,6 @@ async def test_the_number_of_keys_is_limited(autojump_clock: trio.abc.Clock) -> 
 
 
 async def test_the_number_of_leases_is_limited(autojump_clock: trio.abc.Clock) -> None:
-    """One more lease is rejected, until another one has ended."""
     async with running(leases_max=2) as peers:
         for cluster in (await peers.leader(), await a_follower(peers)):
             await cluster.store.put("ready", 1)
@@ -150,7 +150,7 @@ async def test_a_lower_session_limit_evicts_sessions(autojump_clock: trio.abc.Cl
 
 
 async def test_operations_in_one_command_are_limited(autojump_clock: trio.abc.Clock) -> None:
-    """The replicated limit counts, not the settings of the calling peer."""
+    """The replicated limit applies, not the calling peer's setting."""
     async with running(operations_per_command_max=10) as peers:
         await peers.leader()
         other = await peers.join("d", settings=Settings(operations_per_command_max=1000))
@@ -191,8 +191,7 @@ async def test_limits_follow_the_settings_of_the_next_leader(autojump_clock: tri
         await peers.converge()
 
 
-async def test_the_doctor_warns_in_time(autojump_clock: trio.abc.Clock) -> None:
-    """It warns from nine tenths of the bytes or keys on, not earlier."""
+async def test_the_doctor_warns_at_90_percent_of_the_key_or_byte_limit(autojump_clock: trio.abc.Clock) -> None:
     async with running(keys_max=10, state_bytes_max=10_000) as peers:
         store = peers["a"].store
         for number in range(8):

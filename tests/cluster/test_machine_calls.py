@@ -154,7 +154,7 @@ class Careless(Bank):
         return {b"nothing": None, b"number": 7}.get(command.split()[0], result)
 
 
-async def test_a_result_of_none_is_empty_and_any_other_type_says_that_it_was_applied(autojump_clock):
+async def test_apply_may_return_none_and_the_error_for_other_types_says_it_was_applied(autojump_clock):
     async with Cluster("a", machine=Careless()) as cluster:
         assert b"" == await cluster.propose(b"nothing +1")
         with pytest.raises(EncodingError, match="returned int, not bytes; the command was applied"):
@@ -163,7 +163,7 @@ async def test_a_result_of_none_is_empty_and_any_other_type_says_that_it_was_app
 
 
 @pytest.mark.parametrize("name", ["nothing", "number"])
-async def test_the_outcome_of_a_command_without_a_valid_result_is_applied(autojump_clock, name):
+async def test_a_command_without_a_valid_result_still_has_the_outcome_applied(autojump_clock, name):
     async with running(absent="abc") as peers:
         leader, follower, _ = await start_banks(peers, Careless)
         await follower.propose(b"ann +0")
@@ -222,13 +222,13 @@ class Buffering(Bank):
 
 
 @pytest.mark.parametrize("kind", [Yielding, Chaining, Buffering])
-def test_a_generator_function_is_read_at_once(kind):
+def test_a_snapshot_from_a_generator_function_is_read_eagerly(kind):
     chunks = capture_snapshot(machine := kind())
     machine.apply(1, b"ann +1")
     assert b"{}" == b"".join(chunks).strip()
 
 
-def test_any_other_iterator_is_read_gradually():
+def test_a_snapshot_from_any_other_iterator_is_read_lazily():
     read = []
 
     class Lazy(Bank):
@@ -307,7 +307,9 @@ async def test_a_query_needs_a_state_machine(autojump_clock):
             await cluster.query(accounts)
 
 
-async def test_one_worker_applies_each_command_to_a_second_copy(autojump_clock, tmp_path, monkeypatch, nursery):
+async def test_the_hosting_worker_also_applies_each_command_to_a_second_state_machine(
+    autojump_clock, tmp_path, monkeypatch, nursery
+):
     applied_to = []
 
     class Notifying(Bank):

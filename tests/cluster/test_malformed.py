@@ -1,4 +1,4 @@
-"""Invalid messages of a broken peer, or of another version, are dropped, and no peer ends because of them."""
+"""Invalid messages from a faulty peer or a different version are dropped, and never stop a peer."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ async def test_a_malformed_frame_is_dropped(autojump_clock: trio.abc.Clock, fram
     ids=range(5),
 )
 async def test_a_malformed_command_changes_nothing(autojump_clock: trio.abc.Clock, command: bytes) -> None:
-    """It stays in the log. Every replica rejects it alike, and applies later commands."""
+    """It stays in the log. Every replica rejects it in the same way, and applies later commands."""
     async with running() as peers:
         leader = await peers.leader()
         mad = peers.without(leader)[0]

@@ -1,5 +1,6 @@
-"""The map compared with a dict: on one replica with snapshots in between, and on a cluster that loses leaders and
-peers."""
+"""The map is compared with a dict model: on one replica that is restored from snapshots, and on a cluster that loses
+leaders and peers.
+"""
 
 from __future__ import annotations
 
@@ -220,7 +221,7 @@ class MapComparison(RuleBasedStateMachine):
 @settings(max_examples=150)
 @given(contents=st.dictionaries(keys, values), batch=st.lists(txns, min_size=1, max_size=4))
 def test_transactions_match_the_dict_model(contents: dict[str, Any], batch: list[Call]) -> None:
-    """Some transactions run one after the other, on any map."""
+    """A few random transactions run in sequence on a map with random contents."""
     model, replicator = PlainMap(), OneReplica()
     store = Store(replicator, WatchHub(replicator))
     filled = [Call("put", (key, value)) for key, value in contents.items()]

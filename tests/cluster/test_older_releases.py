@@ -56,7 +56,7 @@ async def test_a_member_whose_disk_was_rolled_back_rejoins_through_members_witho
         assert 2 == await hosts["a"].store.increment("count")
 
 
-async def test_an_older_member_that_restarts_next_to_another_cluster_keeps_running_apart(autojump_clock, tmp_path):
+async def test_an_older_member_that_restarts_next_to_another_cluster_stays_separate(autojump_clock, tmp_path):
     async with mixed_cluster(tmp_path / "staging") as hosts:
         await hosts.start("abc", release(WITHOUT_ORIGINS))
         await hosts["c"].store.put("cluster", "staging")

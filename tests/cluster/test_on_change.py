@@ -62,7 +62,7 @@ def shop():
     return cluster, cluster.bind("s/", Shop())
 
 
-async def test_a_field_reports_each_value_in_effect(shop, autojump_clock):
+async def test_a_callback_for_a_field_receives_each_effective_value(shop, autojump_clock):
     cluster, settings = shop
     seen = []
 
@@ -137,7 +137,7 @@ async def test_unbound_keys_report_their_changes_and_deletions_across_a_restart(
     assert [1, None] == one
 
 
-async def test_bind_may_come_later(autojump_clock):
+async def test_bind_may_be_called_after_on_change(autojump_clock):
     cluster = Cluster("a")
     before = record(cluster, "s/discount")
     cluster.bind("s/", Shop(discount=3))
@@ -219,7 +219,7 @@ async def async_generator():
 
 
 @pytest.mark.parametrize("kind", [Cluster, aio.Cluster, blocking.Cluster])
-def test_misuse_is_explained(kind):
+def test_misusing_on_change_raises_an_error_that_explains_the_mistake(kind):
     cluster = kind("a")
     with pytest.raises(ConfigurationError, match=r'as in @cluster.on_change\("settings/log_level"\), not a function'):
         cluster.on_change(generator)

@@ -1,4 +1,4 @@
-"""A killed process leaves locks and leases. Its next start revokes them at once."""
+"""A killed process leaves locks and leases behind. They are revoked as soon as it restarts."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def end(holder: subprocess.Popen[bytes]) -> None:
 
 
 async def test_a_restart_revokes_the_leases_of_a_killed_process(tmp_path: Path) -> None:
-    """This holds after each of several kills. A lease of ``grant_lease`` belongs to the application, and stays."""
+    """This holds after each of several kills. A lease from ``grant_lease`` belongs to the application, and is kept."""
     for _ in range(2):
         end(hold(tmp_path))
     with trio.fail_after(TTL_S / 3):
@@ -98,7 +98,7 @@ async def test_a_peer_that_fails_while_starting_its_backups_raises_only_the_caus
 
 @pytest.mark.slow
 async def test_a_copied_directory_revokes_no_leases(tmp_path: Path) -> None:
-    """The process whose directory was copied may still run."""
+    """The process whose directory was copied may still be running."""
     holder = hold(tmp_path / "state")
     try:
         shutil.copytree(tmp_path / "state", tmp_path / "copy", ignore=shutil.ignore_patterns("*.sock"))

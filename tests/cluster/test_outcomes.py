@@ -1,4 +1,4 @@
-"""Outcomes of commands without an answer: any peer can settle them finally, also after a restart."""
+"""Any peer can determine the final outcome of a command that got no response, even after a restart."""
 
 from __future__ import annotations
 
@@ -66,8 +66,8 @@ async def propose_late(leader: Cluster, token: tuple[int, int], value: bytes) ->
         await trio.sleep(0.01)
 
 
-async def test_a_timed_out_put_must_not_be_applied_later_without_a_trace(autojump_clock: trio.abc.Clock) -> None:
-    """After the outcome "not applied", a late attempt changes nothing on any peer."""
+async def test_a_put_reported_as_not_applied_is_never_applied_later(autojump_clock: trio.abc.Clock) -> None:
+    """Once ``outcome`` has said so, a delayed copy of the command changes nothing on any peer."""
     async with running(request_timeout_s=4.0) as peers:
         await peers["a"].store.put("key", "first")
         token = await put_in_vain(peers, await peers.leader())
@@ -96,8 +96,8 @@ async def test_the_outcome_of_an_applied_put_has_its_revision(autojump_clock: tr
         await peers.converge()
 
 
-async def test_an_outcome_is_settled_after_a_restart(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
-    """The token is enough, although the process that sent the command has ended."""
+async def test_an_outcome_can_be_determined_after_a_restart(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
+    """The token is enough, even though the process that sent the command has exited."""
     async with running(request_timeout_s=4.0, disks=tmp_path) as peers:
         old = await peers.leader()
         await old.store.put("key", "first")
@@ -114,8 +114,8 @@ async def test_an_outcome_is_settled_after_a_restart(autojump_clock: trio.abc.Cl
 
 
 @pytest.mark.slow
-async def test_questions_from_every_peer_at_once_have_one_answer(autojump_clock: trio.abc.Clock) -> None:
-    """The first call settles it, while frames are lost and repeated, and leaders change."""
+async def test_concurrent_outcome_calls_on_every_peer_agree(autojump_clock: trio.abc.Clock) -> None:
+    """The first call decides the outcome. Meanwhile, frames are dropped and duplicated, and the leader changes."""
     async with running("abcde", request_timeout_s=30.0) as peers:
         old = await peers.leader()
         await old.store.put("key", 1)
@@ -135,7 +135,7 @@ async def test_questions_from_every_peer_at_once_have_one_answer(autojump_clock:
 
 
 async def test_the_outcome_is_unknown_after_the_session_is_evicted(autojump_clock: trio.abc.Clock) -> None:
-    """Many peers have started since. The error has the same token, and the command will not be applied any more."""
+    """Newer sessions have evicted it. The error carries the same token, and the command can no longer be applied."""
     async with running(request_timeout_s=4.0, sessions_max=4) as peers:
         token = await put_in_vain(peers, await peers.leader())
         await open_sessions(await peers.leader(), 8)
@@ -146,8 +146,10 @@ async def test_the_outcome_is_unknown_after_the_session_is_evicted(autojump_cloc
         assert "key" not in (await peers.leader()).store
 
 
-async def test_the_outcome_of_a_long_acknowledged_command_is_unknown(autojump_clock: trio.abc.Clock) -> None:
-    """The sending peer had the result, and has sent many commands since, so the result is not kept."""
+async def test_the_outcome_is_unknown_once_the_sender_has_acknowledged_the_result(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    """The sender's next command acknowledges the result, so the replicas discard it."""
     async with running(request_timeout_s=4.0) as peers:
         cluster = await peers.leader()
         token = await put_in_vain(peers, cluster)
@@ -157,8 +159,8 @@ async def test_the_outcome_of_a_long_acknowledged_command_is_unknown(autojump_cl
             await peers["a"].outcome(token)
 
 
-async def test_a_question_without_a_majority_may_be_asked_again(autojump_clock: trio.abc.Clock) -> None:
-    """It raises UnavailableError in time, and succeeds when the cluster works again."""
+async def test_outcome_fails_without_a_quorum_and_can_be_retried(autojump_clock: trio.abc.Clock) -> None:
+    """It raises UnavailableError within the request timeout, and succeeds once the partition heals."""
     async with running(request_timeout_s=4.0) as peers:
         cluster = await peers.leader()
         token = await put_in_vain(peers, cluster)
@@ -175,14 +177,13 @@ async def test_a_question_without_a_majority_may_be_asked_again(autojump_clock: 
     "token", [(0, 0), (1, 0), (1,), (1, 2, 3), "ab", None, (True, 1), (1.0, 1), (-1, 1), (1 << 63, 1)]
 )
 async def test_an_invalid_token_is_refused(autojump_clock: trio.abc.Clock, token: object) -> None:
-    """A token is a pair of integers from an error. Changes of the membership have none."""
+    """A token is a pair of integers taken from an error. Membership changes do not have one."""
     async with running("a") as peers:
         with pytest.raises(ConfigurationError, match="not a command token"):
             await peers["a"].outcome(token)  # type: ignore[arg-type]  # that is the test
 
 
-async def test_a_closed_cluster_settles_nothing() -> None:
-    """This holds before and after the block."""
+async def test_outcome_raises_on_a_cluster_that_is_not_open() -> None:
     cluster = Cluster("a")
     with pytest.raises(ClusterClosedError):
         await cluster.outcome((1, 1))
@@ -207,8 +208,10 @@ class Fragile(StateMachine):
         self.count = int(b"".join(chunks))
 
 
-async def test_a_command_whose_apply_fails_must_not_stop_the_log(autojump_clock: trio.abc.Clock) -> None:
-    """The caller gets an error on every peer. Other commands of the same entry and later ones are applied."""
+async def test_a_command_whose_apply_raises_does_not_block_other_commands(autojump_clock: trio.abc.Clock) -> None:
+    """The caller gets an error, whichever peer it uses. Other commands in the same entry, and later ones, are
+    applied.
+    """
     async with running(absent="abc") as peers:
         for node_id in "abc":
             await peers.start(node_id, machine=Fragile())

@@ -68,7 +68,7 @@ def test_everything_that_root_creates_belongs_to_the_projects_owner_at_once(tmp_
 
 
 @as_root
-def test_root_does_not_give_away_the_target_of_a_link(tmp_path):
+def test_root_does_not_change_the_owner_of_a_symlinks_target(tmp_path):
     Path("theirs").mkdir()
     os.chown("theirs", 1234, 1234)
     Path("existing").touch()
@@ -198,7 +198,7 @@ def test_the_warning_appears_only_if_the_data_would_be_packed(packed, caplog):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("packed", LAYOUTS, indirect=True)
-def test_hatchling_packs_the_data_in_exactly_those_layouts(packed, monkeypatch):
+def test_hatchling_packs_the_data_in_exactly_the_layouts_that_get_a_warning(packed, monkeypatch):
     pytest.importorskip("hatchling")
     monkeypatch.chdir("service")
     assert 0 == python("-m", "hatchling", "build", "-t", "sdist").returncode

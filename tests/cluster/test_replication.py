@@ -30,8 +30,9 @@ async def test_one_leader_is_elected(autojump_clock: trio.abc.Clock, node_ids: s
 
 @pytest.mark.parametrize("node_ids", ["abc", "abcde"])
 async def test_a_write_from_any_peer_is_read_on_all(autojump_clock: trio.abc.Clock, node_ids: str) -> None:
-    """When put returns, the replica of the caller has the value, and ``get`` returns it on every peer. All replicas are
-    equal."""
+    """When ``put`` returns, the caller's replica has the value, and ``get`` returns it on every peer. All replicas
+    converge.
+    """
     async with running(node_ids) as peers:
         for value, cluster in enumerate(peers.all):
             await cluster.store.put("key", value)
@@ -42,7 +43,7 @@ async def test_a_write_from_any_peer_is_read_on_all(autojump_clock: trio.abc.Clo
 
 
 async def test_operations_before_there_is_a_leader_wait_for_it(autojump_clock: trio.abc.Clock) -> None:
-    """The block is entered without a leader. A put and a get take as long as the election."""
+    """The cluster opens without a leader, so a put and a get wait for the election."""
     async with running() as peers, trio.open_nursery() as nursery:
         for cluster in peers.all:
             assert cluster.status().leader is None
@@ -52,7 +53,7 @@ async def test_operations_before_there_is_a_leader_wait_for_it(autojump_clock: t
 
 
 async def test_status_describes_the_cluster(autojump_clock: trio.abc.Clock) -> None:
-    """The status of the leader has the progress of each other member, that of a follower none."""
+    """The leader's status includes the progress of every other member. A follower's status includes none."""
     async with running() as peers:
         leader = await peers.leader()
         await leader.store.put("key", 1)
@@ -92,8 +93,8 @@ async def test_puts_wait_while_too_much_is_uncommitted(autojump_clock: trio.abc.
         assert 120 == len(peers["a"].store)
 
 
-async def test_the_log_of_a_leader_cut_off_is_bounded(autojump_clock: trio.abc.Clock) -> None:
-    """Proposals beyond uncommitted_bytes_max are not appended, and raise UnavailableError in the end."""
+async def test_a_partitioned_leaders_log_is_bounded(autojump_clock: trio.abc.Clock) -> None:
+    """Proposals beyond ``uncommitted_bytes_max`` are not appended, and eventually raise UnavailableError."""
     async with running(uncommitted_bytes_max=10_000, request_timeout_s=0.7) as peers:
         leader = await peers.leader()
         await leader.store.put("warm", 1)
@@ -138,10 +139,10 @@ async def test_an_evicted_session_is_opened_again(autojump_clock: trio.abc.Clock
         assert SESSIONS_MAX == len(peer_of(peers["a"]).replica.sessions.table)
 
 
-async def test_commands_in_flight_get_true_outcomes_when_their_session_is_evicted(
+async def test_commands_in_flight_are_applied_once_when_their_session_is_evicted(
     autojump_clock: trio.abc.Clock,
 ) -> None:
-    """If the eviction is between a peer's commands in the log, the later ones are rejected and sent again."""
+    """If the eviction falls between a peer's commands in the log, the later ones are rejected and sent again."""
     async with running() as peers:
         leader = await peers.leader()
         follower = (await peers.followers())[0]
@@ -157,8 +158,8 @@ async def test_commands_in_flight_get_true_outcomes_when_their_session_is_evicte
 # -- alone -------------------------------------------------------------------------------------------------------------
 
 
-async def test_a_peer_alone_needs_nothing_but_a_name(autojump_clock: trio.abc.Clock) -> None:
-    """It leads at once, without an election timeout."""
+async def test_a_single_peer_needs_only_a_node_id(autojump_clock: trio.abc.Clock) -> None:
+    """It becomes the leader immediately, without waiting for an election timeout."""
     started = trio.current_time()
     async with Cluster("a") as cluster:
         assert "a" == await cluster.wait_leader()

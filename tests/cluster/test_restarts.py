@@ -1,4 +1,4 @@
-"""The state of ``store[key]`` when a block begins, after a clean stop and after a crash."""
+"""What local reads return right after a start, following a graceful shutdown or a crash."""
 
 from __future__ import annotations
 
@@ -47,8 +47,9 @@ class Sum(StateMachine):
 async def test_all_writes_are_readable_right_after_a_clean_restart(
     autojump_clock: trio.abc.Clock, tmp_path: Path, node_ids: str, snapshot: bool
 ) -> None:
-    """A restarted peer has everything that it had applied, also if it is the only one of three that runs. A new
-    subscription gets no changes from before, not even when the others are back."""
+    """A restarted peer has everything that it had applied, even if it is the only one of three that is running. A new
+    subscription gets no earlier changes, not even when the others come back.
+    """
     told: list[Change] = []
     async with running(node_ids, disks=tmp_path, settings=Settings(trailing_entries=1)) as peers:
         for number in range(20):
@@ -73,7 +74,7 @@ async def test_all_writes_are_readable_right_after_a_clean_restart(
 
 
 async def test_stored_keys_are_readable_right_after_each_start(tmp_path: Path) -> None:
-    """On a real disk, ``if key not in store`` is right at each start, and a state machine has its state, too."""
+    """With a real disk, ``if key not in store`` is reliable at every start, and a state machine has its state too."""
     for number in range(5):
         machine = Sum()
         async with Cluster("a", data_dir=tmp_path, machine=machine) as cluster:
@@ -85,8 +86,7 @@ async def test_stored_keys_are_readable_right_after_each_start(tmp_path: Path) -
 async def test_a_lagging_follower_restarts_with_its_applied_state(
     autojump_clock: trio.abc.Clock, tmp_path: Path
 ) -> None:
-    """It was disconnected before its stop, and starts with its applied state. After ``wait_leader``, it has the
-    rest."""
+    """It was partitioned before it stopped. After ``wait_leader``, it also has the writes that it missed."""
     async with running("abc", disks=tmp_path) as peers:
         follower = (await peers.followers())[0]
         node_id = follower.status().node_id
@@ -133,7 +133,7 @@ async def test_older_commits_are_readable_right_after_a_crash(autojump_clock: tr
 
 
 async def test_wait_leader_waits_for_missed_writes(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
-    """``wait_leader`` also waits for missed writes if the leader and the term have not changed."""
+    """This holds even if the leader and the term have not changed."""
     async with running("abc", disks=tmp_path) as peers:
         follower = (await peers.followers())[0].status().node_id
         await peers.kill(follower)
@@ -172,8 +172,8 @@ class FileOnFullDisk(OsFile):
 
 
 @pytest.mark.portable
-async def test_a_cluster_of_one_starts_without_room(tmp_path: Path) -> None:
-    """It can be read, but cannot lead. Puts succeed as soon as there is room."""
+async def test_a_cluster_of_one_starts_on_a_full_disk(tmp_path: Path) -> None:
+    """It serves reads, but cannot lead. Puts succeed as soon as there is space."""
     disk = FullDisk()
     use_disk(functools.partial(DiskStorage, filesystem=disk))
     async with Cluster("a", data_dir=tmp_path) as cluster:
@@ -191,7 +191,7 @@ async def test_a_cluster_of_one_starts_without_room(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 async def test_a_long_replay_reports_progress_and_does_not_block_the_loop(tmp_path: Path) -> None:
-    """The log reports the progress after a second, and the doctor at any time. Other tasks run meanwhile."""
+    """Progress is logged after a second, and ``doctor()`` reports it at any time. Other tasks keep running."""
     async with Cluster("a", data_dir=tmp_path, machine=Sum()) as cluster, trio.open_nursery() as nursery:
         for _ in range(600):
             nursery.start_soon(cluster.propose, b"1")
@@ -219,7 +219,7 @@ async def test_a_long_replay_reports_progress_and_does_not_block_the_loop(tmp_pa
 
 @pytest.mark.parametrize("own", [True, False])
 async def test_a_replay_can_be_cancelled_at_any_step(autojump_clock: trio.abc.Clock, tmp_path: Path, own: bool) -> None:
-    """Nothing is lost, and the next start has all data."""
+    """The next start still has all the data."""
     members, network = addresses("a"), MemoryNetwork()
     settings = Settings(apply_slice_s=1e-9)
     async with running("a", disks=tmp_path, settings=settings) as peers:

@@ -152,7 +152,9 @@ async def test_the_holder_counts_the_ttl_from_when_it_sent_the_grant(autojump_cl
             assert began + 9.0 == pytest.approx(trio.current_time() + held.lease.remaining_s, abs=DELAY_S)
 
 
-async def test_a_grant_that_outlasts_the_ttl_is_renewed_before_the_body_starts(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_grant_that_outlasts_the_ttl_is_renewed_before_the_lock_is_entered(
+    autojump_clock: trio.abc.Clock,
+) -> None:
     async with running() as peers:
         cluster = await slow_follower(peers)
         await peers.kill(id_of(await peers.leader()))
@@ -226,7 +228,7 @@ async def test_a_key_that_commits_after_its_caller_gave_up_is_revoked(
 
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("delays", [each / 2 for each in range(10)])
-async def test_a_leader_failure_at_any_moment_writes_the_key_once(
+async def test_the_key_is_written_once_no_matter_when_the_leader_fails(
     autojump_clock: trio.abc.Clock, delays: float
 ) -> None:
     async with running() as peers:

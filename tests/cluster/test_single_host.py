@@ -96,7 +96,7 @@ def test_the_name_survives_a_change_of_hostname(monkeypatch, workers):
 
 
 @pytest.mark.parametrize("workers", [False, True])
-def test_a_different_name_is_told_to_use_the_old_one(workers):
+def test_a_different_node_id_is_refused_with_advice_to_use_the_old_one(workers):
     run_with_settings(node_id="old", workers=workers)
     with pytest.raises(ConfigurationError, match=r"set REPLIKV_NODE \(node_id=\) to 'old'") as raised:
         run_with_settings(node_id="new", workers=workers)
@@ -112,7 +112,7 @@ def test_a_listen_address_from_an_earlier_configuration_is_replaced(tmp_path):
         assert [2, 3] == [first.store.increment("n"), second.store.increment("n")]
 
 
-def test_a_process_with_a_different_name_uses_that_of_the_running_cluster():
+def test_a_process_with_a_different_node_id_adopts_that_of_the_running_cluster():
     with contextlib.closing(Cluster.from_env("web", settings=SMALL)) as web, capture_logs() as logs:
         web.start()
         with Cluster.from_env("tasks", settings=SMALL) as tasks:
@@ -153,7 +153,7 @@ def test_a_variable_that_only_resembles_learner_is_accepted(monkeypatch):
 
 
 @pytest.mark.parametrize("value", ["maybe", "true"])
-def test_a_learner_needs_a_boolean_and_a_cluster_to_join(monkeypatch, value):
+def test_the_learner_variable_must_be_a_boolean_and_needs_a_cluster_to_join(monkeypatch, value):
     monkeypatch.setenv("REPLIKV_LEARNER", value)
     with pytest.raises(ConfigurationError, match="REPLIKV_LEARNER"):
         Cluster.from_env()
@@ -161,7 +161,7 @@ def test_a_learner_needs_a_boolean_and_a_cluster_to_join(monkeypatch, value):
 
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("was_voter", [False, True])
-def test_a_worker_on_another_machine_does_not_hold_up_writes(monkeypatch, capsys, was_voter):
+def test_a_learner_on_another_host_does_not_hold_up_writes(monkeypatch, capsys, was_voter):
     page = (ROOT / "docs/containers.md").read_text("utf-8").replace("=...", "=sixteen-bytes-or-more")
     for number, port in enumerate(free_ports(2), 1):
         page = page.replace(f"10.0.0.{number}:7100", f"{HOST}:{port}")

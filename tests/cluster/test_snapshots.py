@@ -1,4 +1,4 @@
-"""Snapshots for followers that were away, and the history floor that the leader moves."""
+"""Snapshots for followers that have fallen behind, and the leader's compaction of the history."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ async def leave_behind(peers: Peers, count: int = 100, *, size: int = 0) -> Clus
     return behind
 
 
-async def test_a_follower_that_was_away_gets_a_snapshot(autojump_clock: trio.abc.Clock) -> None:
-    """Then it has all data, including the history, and continues as a follower."""
+async def test_a_follower_that_is_behind_the_compacted_log_gets_a_snapshot(autojump_clock: trio.abc.Clock) -> None:
+    """It then has all the data, including the history, and continues as a follower."""
     async with running(settings=SMALL) as peers:
         await put_numbers(peers["a"], 10)
         behind = await leave_behind(peers)
@@ -48,7 +48,7 @@ async def test_a_follower_that_was_away_gets_a_snapshot(autojump_clock: trio.abc
         assert "written here" == await peers.all[0].store.get("key")
 
 
-async def test_a_follower_gets_a_large_snapshot_while_writes_go_on(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_follower_gets_a_large_snapshot_while_writes_continue(autojump_clock: trio.abc.Clock) -> None:
     """Many chunks are sent over a slow channel, while the leader accepts writes, and other peers are not affected."""
     async with running(settings=SMALL) as peers:
         await put_numbers(peers["a"], 10)
@@ -98,7 +98,7 @@ async def test_a_broken_snapshot_transfer_resumes(autojump_clock: trio.abc.Clock
         assert size <= sum(attempt.moved_bytes for attempt in attempts) < 1.3 * size
 
 
-async def test_a_watch_goes_on_across_a_snapshot(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_watch_continues_across_an_installed_snapshot(autojump_clock: trio.abc.Clock) -> None:
     """It gets every revision once and in order, because the snapshot has the history."""
     async with running(settings=SMALL) as peers:
         await put_numbers(peers["a"], 10)
@@ -115,7 +115,7 @@ async def test_a_watch_goes_on_across_a_snapshot(autojump_clock: trio.abc.Clock)
 
 
 async def test_an_installed_snapshot_notifies_watches_and_waiters_at_once(autojump_clock: trio.abc.Clock) -> None:
-    """Watches, the membership and waiting calls need no later entry."""
+    """Watches, the membership and waiting calls are updated without waiting for a later entry."""
     async with running(settings=SMALL) as peers:
         await put_numbers(peers["a"], 10)
         behind = (await peers.followers())[0]
@@ -135,7 +135,7 @@ async def test_an_installed_snapshot_notifies_watches_and_waiters_at_once(autoju
 
 
 async def test_an_obsolete_snapshot_transfer_is_abandoned(autojump_clock: trio.abc.Clock) -> None:
-    """The follower has caught up by the log. It informs the sender, and the next snapshot can be taken."""
+    """The follower has already caught up from the log. It tells the sender, so that the next snapshot can be taken."""
     async with running() as peers:
         await put_numbers(peers["a"], 10)
         leader, follower = await peers.leader(), (await peers.followers())[0]
@@ -155,7 +155,7 @@ async def take(changes: Watch, count: int) -> list[Change]:
 
 
 async def test_a_watch_raises_if_the_snapshot_lacks_its_history(autojump_clock: trio.abc.Clock) -> None:
-    """It raises CompactedError with the revision to begin at."""
+    """The CompactedError carries the revision to resume from."""
     async with running(settings=SMALL, history_revisions=20) as peers:
         await put_numbers(peers["a"], 10)
         behind = (await peers.followers())[0]
@@ -170,8 +170,8 @@ async def test_a_watch_raises_if_the_snapshot_lacks_its_history(autojump_clock: 
             assert caught.value.revision + 1 == (await anext(changes)).revision
 
 
-async def test_waiters_are_answered_from_a_snapshot(autojump_clock: trio.abc.Clock) -> None:
-    """The puts of a disconnected follower were applied. It finds their results in the snapshot."""
+async def test_pending_writes_get_their_results_from_an_installed_snapshot(autojump_clock: trio.abc.Clock) -> None:
+    """A partitioned follower's writes were applied, but it never received those log entries."""
     async with running(settings=SMALL) as peers:
         leader = await peers.leader()
         behind = peers.without(leader)[0]
@@ -199,8 +199,7 @@ async def test_waiters_are_answered_from_a_snapshot(autojump_clock: trio.abc.Clo
 
 
 async def test_outcomes_are_unknown_if_the_snapshot_lacks_the_session(autojump_clock: trio.abc.Clock) -> None:
-    """The commands may have been applied before the eviction. So the outcome is unknown, and they are not sent
-    again."""
+    """The commands may have been applied before the session was evicted, so they are not sent again."""
     async with running(settings=SMALL) as peers:
         leader = await peers.leader()
         behind = peers.without(leader)[0]
@@ -232,8 +231,10 @@ async def test_outcomes_are_unknown_if_the_snapshot_lacks_the_session(autojump_c
         await peers.converge()
 
 
-async def test_the_leader_moves_the_history_floor(autojump_clock: trio.abc.Clock) -> None:
-    """Every replica deletes the same old revisions. The setting of the leader counts, with up to a tenth more."""
+async def test_the_leader_compacts_the_history_on_every_replica(autojump_clock: trio.abc.Clock) -> None:
+    """Every replica deletes the same old revisions. The leader's ``history_revisions`` applies, and up to a tenth more
+    may be kept.
+    """
     async with running(history_revisions=50) as peers:
         leader = await peers.leader()
         for number in range(300):
@@ -250,7 +251,7 @@ async def test_the_leader_moves_the_history_floor(autojump_clock: trio.abc.Clock
 
 
 async def test_a_snapshot_is_taken_on_demand(autojump_clock: trio.abc.Clock) -> None:
-    """It is taken at once at the applied index, also repeatedly and by several callers."""
+    """It is taken immediately, at the applied index. Repeated and concurrent calls work too."""
     async with running(trailing_entries=1) as peers:
         leader = await peers.leader()
         await put_numbers(leader, 30)
@@ -267,7 +268,7 @@ async def test_a_snapshot_is_taken_on_demand(autojump_clock: trio.abc.Clock) -> 
 
 
 async def test_a_snapshot_can_be_requested_while_one_is_received(autojump_clock: trio.abc.Clock) -> None:
-    """The newer one counts, and the call returns when its state is durable."""
+    """The newer snapshot wins, and the call returns once that state is durable."""
     async with running(settings=SMALL) as peers:
         await put_numbers(peers["a"], 10)
         behind = await leave_behind(peers, size=50_000)

@@ -1,4 +1,4 @@
-"""A clean stop of any kind: everything that the process holds is free at once, and the stop takes a limited time."""
+"""Every kind of graceful shutdown immediately releases what the process holds, and finishes within a time limit."""
 
 # ruff: noqa: PT012  # a whole block raises
 
@@ -134,7 +134,7 @@ STOPS = [stop_by_shutdown, stop_with_the_task, stop_without_the_task, leave_the_
 async def test_a_stopping_process_revokes_its_leases(
     autojump_clock: trio.abc.Clock, stop: Callable[..., Awaitable[None]], held: str
 ) -> None:
-    """It is free before its time to live is over. Leases that were granted by ``grant_lease`` stay."""
+    """Whatever it held is released without waiting for the TTL. Leases from ``grant_lease`` are kept."""
     async with running("abc", absent="c") as peers:
         other = await peers.leader(among="ab")
         by_id = await other.store.grant_lease(TTL_S)
@@ -151,7 +151,7 @@ async def test_a_stopping_process_revokes_its_leases(
 
 
 async def test_a_stopping_leader_revokes_its_leases_and_transfers_leadership(autojump_clock: trio.abc.Clock) -> None:
-    """It revokes its leases, then transfers leadership, and then ends."""
+    """Another peer can take its lock immediately."""
     async with running() as peers:
         leader = await peers.leader()
         other = peers.without(leader)[0]
@@ -172,10 +172,10 @@ async def test_a_stopping_leader_revokes_its_leases_and_transfers_leadership(aut
 
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("stop", STOPS)
-async def test_the_next_holder_waits_for_a_body_that_cleans_up(
+async def test_the_next_holder_waits_until_the_previous_one_has_cleaned_up(
     autojump_clock: trio.abc.Clock, stop: Callable[..., Awaitable[None]]
 ) -> None:
-    """The lock is free as soon as the clean-up has ended, not earlier."""
+    """The lock is released as soon as the cleanup finishes, and no earlier."""
     async with running("abc", absent="c") as peers, trio.open_nursery() as nursery:
         other = await peers.leader(among="ab")
         app = Application(peers, HOLD["lock"])
@@ -196,8 +196,8 @@ async def test_the_next_holder_waits_for_a_body_that_cleans_up(
     assert app.ended_at <= entered_at <= app.ended_at + AT_ONCE_S
 
 
-async def test_a_body_that_does_not_end_keeps_its_lease(autojump_clock: trio.abc.Clock) -> None:
-    """The peer ends in time. Others wait for the time to live, because the body still runs."""
+async def test_a_holder_that_outlasts_the_shutdown_keeps_its_lease(autojump_clock: trio.abc.Clock) -> None:
+    """The peer stops within its timeout. The holder is still running, so others wait for the TTL."""
     async with running("abc", absent="c") as peers:
         other = await peers.leader(among="ab")
         app = Application(peers, lambda cluster: Lock(cluster.store, "it", ttl_s=8.0))
@@ -256,7 +256,7 @@ async def test_one_timeout_bounds_the_whole_shutdown(autojump_clock: trio.abc.Cl
 
 
 async def test_all_peers_can_stop_at_once(autojump_clock: trio.abc.Clock) -> None:
-    """The last peers cannot commit anything, and still end in time."""
+    """The last peers cannot commit anything, but still stop within the shutdown timeout."""
     async with running() as peers:
         await peers.leader()
         async with trio.open_nursery() as nursery:
@@ -274,8 +274,8 @@ async def test_all_peers_can_stop_at_once(autojump_clock: trio.abc.Clock) -> Non
         assert trio.current_time() - begun <= peers.settings.shutdown_timeout_s + 0.5
 
 
-async def test_each_exit_gets_the_whole_shutdown_timeout(autojump_clock: trio.abc.Clock) -> None:
-    """If the cluster answers again, an earlier timeout does not shorten the time for later blocks."""
+async def test_each_lock_release_gets_the_whole_shutdown_timeout(autojump_clock: trio.abc.Clock) -> None:
+    """Once the cluster responds again, a release that timed out earlier does not shorten the time for later ones."""
     async with running() as peers:
         follower = (await peers.followers())[0]
         async with Lock(follower.store, "it", ttl_s=TTL_S):
@@ -299,9 +299,12 @@ async def interrupt_task() -> None:
 
 
 @pytest.mark.parametrize("nested", [False, True])
-async def test_a_callback_that_ends_the_program_ends_it_cleanly(autojump_clock: trio.abc.Clock, nested: bool) -> None:
-    """If Ctrl-C interrupts a callback of ``subscribe``, the block raises the exception unwrapped, after a transfer of
-    leadership."""
+async def test_an_interrupt_in_a_callback_shuts_the_peer_down_gracefully(
+    autojump_clock: trio.abc.Clock, nested: bool
+) -> None:
+    """If Ctrl-C interrupts a ``subscribe`` callback, the peer transfers leadership, and ``async with`` then raises the
+    exception unwrapped.
+    """
     async with running("abc", absent="c") as peers:
         leader = await peers.leader(among="ab")
         other = peers.without(leader)[0]

@@ -22,9 +22,10 @@ THREADS = 40
 """What trio lends to whoever asks, by default."""
 
 
-async def test_an_application_that_uses_up_the_threads_keeps_no_peer_waiting(tmp_path: Path) -> None:
-    """The peer starts, takes snapshots and backups, and stops, while all threads of trio's default limiter are in
-    use."""
+async def test_an_application_that_exhausts_trios_thread_limiter_does_not_block_the_peer(tmp_path: Path) -> None:
+    """The peer starts, takes a snapshot and a backup, and stops, while every thread of the default limiter is
+    in use.
+    """
     done = threading.Event()
     with trio.fail_after(20):
         async with trio.open_nursery() as nursery:
@@ -41,7 +42,9 @@ async def test_an_application_that_uses_up_the_threads_keeps_no_peer_waiting(tmp
 
 
 async def test_a_busy_event_loop_does_not_starve_the_disk_thread(tmp_path: Path) -> None:
-    """A task that is always ready, in steps of a millisecond, delays puts and snapshots by some milliseconds only."""
+    """A task that is always runnable, in steps of a millisecond, delays puts and snapshots by only a few
+    milliseconds.
+    """
 
     async def work() -> None:
         while True:
@@ -61,12 +64,11 @@ async def test_a_busy_event_loop_does_not_starve_the_disk_thread(tmp_path: Path)
 
 @pytest.mark.portable
 @pytest.mark.parametrize("refusal", ["can't start new thread", "can't create new thread at interpreter shutdown"])
-async def test_a_process_that_may_start_no_more_threads_keeps_its_peer(
+async def test_the_peer_keeps_running_if_the_process_cannot_start_more_threads(
     refusal: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A container may limit threads, and Python starts none when the process ends.
-
-    Then short calls run in the event loop, and host names are resolved later.
+    """A container may limit threads, and Python starts none during interpreter shutdown. Short calls then run in the
+    event loop, and host names are resolved later.
     """
     done = threading.Event()
     start = threading.Thread.start
@@ -128,7 +130,9 @@ def dead_names(monkeypatch: pytest.MonkeyPatch) -> Any:
 
 
 async def test_hanging_name_lookups_take_one_thread_each(dead_names: list[str]) -> None:
-    """This holds for repeated look-ups. The application has its threads, and other names are resolved at once."""
+    """Repeating a lookup takes no further thread. The application keeps all its threads, and other names resolve
+    immediately.
+    """
     dialer = Dialer()
 
     async def try_name(host: str) -> None:
@@ -153,8 +157,8 @@ class Resolver(trio.abc.HostnameResolver):
         raise NotImplementedError
 
 
-async def test_the_resolver_of_the_application_is_asked() -> None:
-    """A resolver that was set by trio.socket.set_custom_hostname_resolver is used, and stays set."""
+async def test_the_applications_custom_hostname_resolver_is_used() -> None:
+    """A resolver set with ``trio.socket.set_custom_hostname_resolver`` also stays in place."""
     resolver = Resolver()
     trio.socket.set_custom_hostname_resolver(resolver)
     try:
@@ -164,8 +168,7 @@ async def test_the_resolver_of_the_application_is_asked() -> None:
         trio.socket.set_custom_hostname_resolver(None)
 
 
-async def test_the_next_address_of_a_name_is_tried() -> None:
-    """One of several addresses of a name may not answer."""
+async def test_the_next_address_of_a_host_name_is_tried_if_one_does_not_answer() -> None:
     silent_port = free_ports(1)[0]
     listener = (await trio.open_tcp_listeners(0, host="127.0.0.1"))[0]
     port = listener.socket.getsockname()[1]

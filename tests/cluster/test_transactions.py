@@ -1,4 +1,4 @@
-"""Concurrent transactions on several peers: they are serializable, and each ends within its time."""
+"""Concurrent transactions on several peers are serializable, and each finishes within its timeout."""
 
 from __future__ import annotations
 
@@ -101,7 +101,9 @@ async def test_concurrent_transfers_keep_the_total(autojump_clock: trio.abc.Cloc
 
 
 async def test_write_skew_is_prevented(autojump_clock: trio.abc.Clock) -> None:
-    """Each task reads a range, and leaves only if another one stays. So one always stays."""
+    """Each task reads the on-call list, and removes itself only if someone else is on it. One task must therefore
+    always remain.
+    """
 
     def leave(tx: Transaction, name: str) -> bool:
         if len(list(tx.keys("on-call/"))) < 2:
@@ -137,7 +139,9 @@ async def test_write_skew_is_prevented(autojump_clock: trio.abc.Clock) -> None:
 
 @pytest.mark.slow
 async def test_all_retries_share_one_deadline(autojump_clock: trio.abc.Clock) -> None:
-    """If other writes conflict with every run, the call ends within request_timeout_s, and was surely not applied."""
+    """If every attempt conflicts with other writes, the call fails within ``request_timeout_s``, and is definitely not
+    applied.
+    """
     async with running(request_timeout_s=2.0) as peers:
         peers.network.set_faults(delay_s=(0.005, 0.01))
         follower = (await peers.followers())[0]
@@ -168,8 +172,10 @@ async def test_all_retries_share_one_deadline(autojump_clock: trio.abc.Clock) ->
 
 
 @pytest.mark.slow
-async def test_the_last_run_has_the_time_that_is_left(autojump_clock: trio.abc.Clock) -> None:
-    """A peer that is disconnected after some runs raises an error within request_timeout_s of the first run."""
+async def test_the_last_attempt_gets_only_the_remaining_time(autojump_clock: trio.abc.Clock) -> None:
+    """A peer that is partitioned after several attempts raises an error within ``request_timeout_s`` of the
+    first one.
+    """
     async with running(request_timeout_s=4.0) as peers:
         peers.network.set_faults(delay_s=(0.005, 0.01))
         follower = (await peers.followers())[0]
@@ -191,9 +197,10 @@ async def test_the_last_run_has_the_time_that_is_left(autojump_clock: trio.abc.C
             assert 3.5 < trio.current_time() - began <= 4.0
 
 
-async def test_time_runs_out_without_a_leader(autojump_clock: trio.abc.Clock) -> None:
-    """If the command was never sent, it was surely not applied. Otherwise, the outcome is unknown. Both errors come in
-    time."""
+async def test_a_transaction_times_out_without_a_leader(autojump_clock: trio.abc.Clock) -> None:
+    """If the command was never sent, it was definitely not applied. Otherwise, the outcome is unknown. Both errors are
+    raised within the timeout.
+    """
     async with running(request_timeout_s=2.0) as peers:
         leader = await peers.leader()
         peers.network.isolate(id_of(leader))
@@ -214,8 +221,10 @@ async def test_time_runs_out_without_a_leader(autojump_clock: trio.abc.Clock) ->
         assert 5.0 < trio.current_time() - began <= 6.0
 
 
-async def test_a_transaction_may_have_an_earlier_deadline(autojump_clock: trio.abc.Clock) -> None:
-    """Its last run has the remaining time, which may end before that of earlier calls."""
+async def test_a_proposal_can_have_an_earlier_deadline_than_those_before_it(autojump_clock: trio.abc.Clock) -> None:
+    """A transaction's last attempt gets only the remaining time, so it may time out before calls that were made
+    earlier.
+    """
     async with running(request_timeout_s=4.0) as peers:
         leader = await peers.leader()
         peers.network.isolate(id_of(leader))

@@ -1,4 +1,4 @@
-"""Transfers of leadership: on request, and by a leader that stops."""
+"""Leadership transfers, on request and when the leader shuts down."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ async def settled(peers: Peers) -> tuple[Cluster, list[Cluster]]:
     return leader, peers.without(leader)
 
 
-async def test_the_leader_hands_over_to_the_one_named(autojump_clock: trio.abc.Clock) -> None:
-    """This takes less than a heartbeat, and no other peer campaigns."""
+async def test_the_leader_transfers_leadership_to_the_named_voter(autojump_clock: trio.abc.Clock) -> None:
+    """This takes less than a heartbeat interval."""
     async with running() as peers:
         leader, (successor, _) = await settled(peers)
         started = trio.current_time()
@@ -29,7 +29,9 @@ async def test_the_leader_hands_over_to_the_one_named(autojump_clock: trio.abc.C
 
 
 async def test_a_follower_can_request_a_transfer(autojump_clock: trio.abc.Clock) -> None:
-    """It forwards the request, also for itself. Without a name, the leader chooses the best successor."""
+    """It must name the successor, which may be itself. Only the leader may omit the name, and then it chooses the best
+    successor.
+    """
     async with running() as peers:
         leader, (one, other) = await settled(peers)
         with pytest.raises(NotLeaderError, match="specify a successor") as caught:
@@ -43,7 +45,7 @@ async def test_a_follower_can_request_a_transfer(autojump_clock: trio.abc.Clock)
 
 
 async def test_a_transfer_to_the_current_leader_returns_at_once(autojump_clock: trio.abc.Clock) -> None:
-    """The call returns at once, and the term stays the same."""
+    """The term does not change."""
     async with running() as peers:
         leader, _ = await settled(peers)
         term = leader.status().term
@@ -52,8 +54,8 @@ async def test_a_transfer_to_the_current_leader_returns_at_once(autojump_clock: 
         assert term == leader.status().term
 
 
-async def test_only_a_voter_may_lead(autojump_clock: trio.abc.Clock) -> None:
-    """The error lists the possible members."""
+async def test_a_transfer_to_a_non_voter_is_refused(autojump_clock: trio.abc.Clock) -> None:
+    """The error lists the voters."""
     async with running() as peers:
         leader, _ = await settled(peers)
         with pytest.raises(ConfigurationError, match="'x' is not a voter of this cluster; choose one of a, b, c"):
@@ -61,15 +63,17 @@ async def test_only_a_voter_may_lead(autojump_clock: trio.abc.Clock) -> None:
 
 
 async def test_the_only_voter_has_no_successor(autojump_clock: trio.abc.Clock) -> None:
-    """The error is not a timeout, because waiting would not help."""
+    """The call raises ConfigurationError instead of timing out, because waiting would not help."""
     async with Cluster("a") as cluster:
         await cluster.store.barrier()
         with pytest.raises(ConfigurationError, match="a is the only voter"):
             await cluster.transfer_leadership()
 
 
-async def test_a_successor_that_cannot_be_reached_leaves_things_as_they_are(autojump_clock: trio.abc.Clock) -> None:
-    """The old leader continues, and the error names the successor."""
+async def test_a_transfer_to_an_unreachable_voter_fails_and_the_leader_keeps_leading(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    """The error names that voter."""
     async with running() as peers:
         leader, (absent, _) = await settled(peers)
         peers.network.isolate(id_of(absent))
@@ -79,8 +83,10 @@ async def test_a_successor_that_cannot_be_reached_leaves_things_as_they_are(auto
         assert 1 == await leader.store.put("key", 1)
 
 
-async def test_a_leader_that_leaves_costs_no_election_timeout(autojump_clock: trio.abc.Clock) -> None:
-    """Another peer leads before it has ended."""
+async def test_writes_do_not_wait_for_an_election_timeout_after_the_leader_shuts_down(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    """It transfers leadership before it stops."""
     async with running() as peers:
         leader, others = await settled(peers)
         await peers.shutdown(id_of(leader))
@@ -90,7 +96,7 @@ async def test_a_leader_that_leaves_costs_no_election_timeout(autojump_clock: tr
 
 
 async def test_a_disconnected_leader_still_shuts_down(autojump_clock: trio.abc.Clock) -> None:
-    """It waits for a successor for at most an election timeout, and within the limit of its settings."""
+    """It waits for a successor for at most an election timeout, and never longer than ``shutdown_timeout_s``."""
     async with running(shutdown_timeout_s=0.7) as peers:
         leader, _ = await settled(peers)
         peers.network.isolate(id_of(leader))
@@ -100,7 +106,7 @@ async def test_a_disconnected_leader_still_shuts_down(autojump_clock: trio.abc.C
 
 
 @pytest.mark.slow
-async def test_puts_go_on_while_leadership_goes_round(autojump_clock: trio.abc.Clock) -> None:
+async def test_puts_continue_during_repeated_leadership_transfers(autojump_clock: trio.abc.Clock) -> None:
     """No put fails or is applied twice on any peer, and each transfer takes one term."""
     async with running() as peers:
         leader, _ = await settled(peers)

@@ -57,7 +57,7 @@ async def test_a_restart_after_a_crash_frees_the_lock_and_keeps_the_keys(autojum
 @pytest.mark.portable
 @pytest.mark.parametrize("node_ids", ["a", "abc"])
 async def test_a_busy_counter_has_full_windows_and_no_errors(autojump_clock, version, node_ids):
-    """Calls wait longer than the TTL for their turn, and need no lease while they do."""
+    """Calls queue for longer than the TTL, and need no lease while they wait."""
     totals, starts, rng = [], [], random.Random(1)
 
     async def hit(store, until):
@@ -131,7 +131,7 @@ async def test_an_increment_ignores_a_stale_value_of_another_type(autojump_clock
 
 
 @pytest.mark.portable
-async def test_a_write_that_arrives_after_its_lease_expired_gets_another(autojump_clock, version):
+async def test_a_write_that_arrives_after_its_lease_expired_gets_a_new_lease(autojump_clock, version):
     async with held_at(version, request_timeout_s=120) as (peers, _, follower):
         peers.network.set_faults(loss=0.2)
         for number in range(30):

@@ -45,7 +45,7 @@ async def overlapping(call, count, interval_s):
 
 
 @pytest.mark.parametrize("absent", ["", "c"], ids=["key leases", "ordinary leases"])
-async def test_it_reflects_a_write_that_another_peer_just_completed(autojump_clock, absent):
+async def test_ttl_reflects_a_write_that_another_peer_just_completed(autojump_clock, absent):
     async with two_stores(absent=absent) as (writer, reader):
         assert await reader.ttl("key") is None
         for ttl_s in (60, 600, None, 30):
@@ -55,7 +55,7 @@ async def test_it_reflects_a_write_that_another_peer_just_completed(autojump_clo
         assert await reader.ttl("key") is None
 
 
-async def test_it_follows_a_lease_without_renewing_it(autojump_clock):
+async def test_ttl_follows_a_lease_without_renewing_it(autojump_clock):
     async with two_stores() as (writer, reader), writer.lease(3) as held:
         await writer.put("held", 1, lease=held)
         await writer.put("key", 1, lease=(lease := await writer.grant_lease(10)))
@@ -65,7 +65,7 @@ async def test_it_follows_a_lease_without_renewing_it(autojump_clock):
         assert 1.9 < await reader.ttl("held") <= 3
 
 
-async def test_it_takes_two_round_trips_and_no_write(autojump_clock):
+async def test_ttl_takes_two_round_trips_and_no_write(autojump_clock):
     async with running() as peers:
         leader = await peers.leader()
         await leader.store.put("key", 1, ttl_s=60)
@@ -89,7 +89,7 @@ def test_scopes_and_typed_maps_validate_the_key_but_not_the_value():
 
 
 @pytest.mark.portable
-async def test_an_expiring_key_neither_fails_nor_delays_it_unlike_a_lease_query(autojump_clock):
+async def test_ttl_neither_fails_nor_stalls_on_an_expiring_key_unlike_a_lease_query(autojump_clock):
     async def two_calls():
         try:
             return type(await reader.time_to_live(reader.entry("key").lease))
@@ -115,7 +115,7 @@ async def test_an_expiring_key_neither_fails_nor_delays_it_unlike_a_lease_query(
     ("change", "expected"),
     [("delete", {10, None}), ("detach", {10, None}), ("move", {10, 100}), ("recreate", {10, None, 1000})],
 )
-async def test_a_concurrent_change_gives_only_results_that_were_true(autojump_clock, change, expected):
+async def test_ttl_returns_only_values_that_were_true_during_a_concurrent_change(autojump_clock, change, expected):
     async def write():
         await trio.sleep(0.15)
         if change == "move":
@@ -149,7 +149,7 @@ async def test_a_key_has_no_time_left_while_its_lease_is_revoked_in_batches(auto
 
 
 @pytest.mark.parametrize("method", ["put", "increment"])
-async def test_constant_writes_do_not_starve_it(autojump_clock, method):
+async def test_constant_writes_do_not_starve_a_ttl_read(autojump_clock, method):
     async with two_stores() as (writer, reader), trio.open_nursery() as nursery:
         await reader.put("key", 1, ttl_s=60)
         nursery.start_soon(overlapping, lambda: getattr(writer, method)("key", 1, ttl_s=60), 50, 0.01)
@@ -157,7 +157,7 @@ async def test_constant_writes_do_not_starve_it(autojump_clock, method):
             assert 59 < await reader.ttl("key") <= 60
 
 
-async def test_all_steps_share_one_request_timeout(autojump_clock):
+async def test_all_steps_of_a_ttl_read_share_one_request_timeout(autojump_clock):
     async def isolate_during_the_second_step():
         await trio.sleep(0.3)
         peers.network.isolate(id_of(reader))
@@ -173,7 +173,7 @@ async def test_all_steps_share_one_request_timeout(autojump_clock):
         assert pytest.approx(2) == trio.current_time() - began
 
 
-async def test_it_waits_for_a_new_leader_and_fails_without_a_quorum(autojump_clock):
+async def test_ttl_waits_for_a_new_leader_and_fails_without_a_quorum(autojump_clock):
     async with running() as peers:
         reader, other = await peers.followers()
         await reader.store.put("key", 1, ttl_s=60)
@@ -185,7 +185,7 @@ async def test_it_waits_for_a_new_leader_and_fails_without_a_quorum(autojump_clo
 
 
 @pytest.mark.slow
-async def test_a_leader_from_before_the_method_answers_it(autojump_clock, tmp_path):
+async def test_ttl_works_with_a_leader_whose_release_predates_the_method(autojump_clock, tmp_path):
     async with mixed_cluster(tmp_path) as hosts:
         await hosts.start("ab", release("9509c7b"))
         await hosts.start("c")

@@ -239,7 +239,7 @@ async def test_a_flood_of_keys_is_reported_and_refused_but_leaves_room_for_locks
 
 
 @pytest.mark.parametrize(("key", "value"), [(5, 1), ("key", object())])
-async def test_put_reports_a_lease_with_a_ttl_before_an_invalid_key_or_value(autojump_clock, key, value):
+async def test_put_rejects_lease_combined_with_ttl_before_an_invalid_key_or_value(autojump_clock, key, value):
     async with Cluster("a") as cluster:
         with pytest.raises(ConfigurationError, match="not both"):
             await cluster.store.put(key, value, lease=1, ttl_s=5)

@@ -1,4 +1,4 @@
-"""A peer that waits for others reports that in its log, without any configuration."""
+"""A peer that is waiting for other members logs that, without any configuration."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from replikv import UnavailableError
 
 @pytest.mark.parametrize("alone_s", [30, slow(600)])
 async def test_a_lone_peer_logs_the_missing_members_once(autojump_clock: trio.abc.Clock, alone_s: int) -> None:
-    """There is one line some seconds after the start, and another one when there is a leader."""
+    """It logs one line a few seconds after it starts, and another once there is a leader."""
     async with running("abc", absent="abc") as peers:
         with structlog.testing.capture_logs() as logs:
             await peers.start("a")
@@ -58,7 +58,7 @@ async def test_a_learner_does_not_blame_the_voter_that_is_running(autojump_clock
             await learner.store.put("key", 2)
 
 
-async def test_a_change_of_leaders_warns_of_nothing(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_leader_change_logs_no_warning(autojump_clock: trio.abc.Clock) -> None:
     """Elections are normal in a healthy cluster."""
     async with running("abc") as peers:
         with structlog.testing.capture_logs() as logs:

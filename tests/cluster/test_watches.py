@@ -111,8 +111,9 @@ async def history(cluster: Cluster) -> list[Change]:
 async def test_a_watch_yields_each_change_once_across_leaders_snapshots_and_a_restart(
     autojump_clock: trio.abc.Clock, tmp_path: Path
 ) -> None:
-    """There are twenty changes of leader, half of them by faults, three installed snapshots, and a restart of the
-    watched peer. The watcher has the complete history, with the right old and new values."""
+    """The test has twenty leader changes, half of them caused by faults, three installed snapshots, and a restart of
+    the watched peer. The watcher sees the complete history, with the correct old and new values.
+    """
     async with running(settings=SMALL, disks=tmp_path) as peers, trio.open_nursery() as nursery:
         story, watcher = Story(peers), Watcher(peers, "c")
         await story.note_leader()
@@ -150,8 +151,10 @@ async def test_a_watch_yields_each_change_once_across_leaders_snapshots_and_a_re
         assert values == dict(peers["c"].store.items("key/"))
 
 
-async def test_a_callback_that_raises_must_not_apply_twice(autojump_clock: trio.abc.Clock) -> None:
-    """The command was applied once on every peer before the call, and the callback is called once."""
+async def test_a_callback_that_raises_does_not_cause_a_command_to_be_applied_twice(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    """Every peer applies each command once, and calls its callback once."""
     async with running() as peers:
         leader = await peers.leader()
         told: dict[str, list[int]] = {}
@@ -179,8 +182,8 @@ async def test_a_callback_that_raises_must_not_apply_twice(autojump_clock: trio.
         assert 30 == len(errors)
 
 
-async def test_a_limit_of_watches_belongs_to_a_peer(autojump_clock: trio.abc.Clock) -> None:
-    """The limit counts the watches and subscriptions of one peer, and a closed one makes room."""
+async def test_the_watch_limit_applies_to_each_peer_separately(autojump_clock: trio.abc.Clock) -> None:
+    """It counts both watches and subscriptions, and closing one makes room for another."""
     async with running(watches_max=2) as peers:
         store, other = peers["a"].store, peers["b"].store
         async with store.watch("x"), other.watch("x"), other.watch("y"):

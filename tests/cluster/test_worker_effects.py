@@ -162,7 +162,9 @@ async def the_host_outlives_a_worker(worker, site):
 @pytest.mark.usefixtures("project")
 @pytest.mark.parametrize("name", ["a.1", "a.2"])
 @pytest.mark.parametrize("case", CASES)
-async def test_in_a_worker(autojump_clock, tmp_path, monkeypatch, nursery, case, name):
+async def test_each_public_member_has_its_documented_effect_in_a_worker(
+    autojump_clock, tmp_path, monkeypatch, nursery, case, name
+):
     network = MemoryNetwork()
     workers = await start_hosts(starter(tmp_path, monkeypatch, nursery, network))
     await case(workers[name], Site(name, workers["b.1"], network, tmp_path))

@@ -158,7 +158,7 @@ async def test_a_worker_that_starts_without_a_quorum_leads_once_it_is_back(autoj
 
 
 @pytest.mark.slow
-async def test_reads_do_not_go_back_if_the_quorum_is_lost_during_a_slow_join(
+async def test_reads_do_not_go_back_in_time_if_the_quorum_is_lost_during_a_slow_join(
     autojump_clock, start, network, nursery, tmp_path
 ):
     """The worker starts on a copy that is newer than the snapshot that it is receiving."""
@@ -275,7 +275,9 @@ async def test_a_worker_stores_no_snapshot_but_can_send_one(autojump_clock, star
 
 
 async def test_the_worker_that_runs_the_hosts_peer_holds_the_data_once(autojump_clock, start):
-    """This holds for data that was written while it ran, and after it took the host's peer over."""
+    """This holds for data written while it ran the host's peer, and after it takes that peer over from
+    another worker.
+    """
     first, second = await start("one"), await start("one")
     await first.store.update(ITEMS)
     for worker in (first, second):

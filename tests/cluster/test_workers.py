@@ -1,4 +1,4 @@
-"""Several peers on a machine with the same arguments: ``workers=True``."""
+"""Several processes on one host that use the same arguments: ``workers=True``."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ def roles(cluster: Cluster) -> dict[str, str]:
     return {node_id: member.role for node_id, member in cluster.status().members.items()}
 
 
-async def test_workers_of_one_machine_share_a_map(autojump_clock: trio.abc.Clock, start: Start) -> None:
-    """The machine has one vote, and each worker has a place of its own."""
+async def test_workers_on_one_host_share_a_map(autojump_clock: trio.abc.Clock, start: Start) -> None:
+    """The host has one vote, and each worker has its own slot."""
     first, second = await start("one"), await start("one")
     await first.store.put("key", 1)
     assert 1 == await second.store.get("key")
@@ -72,11 +72,10 @@ async def test_a_write_costs_a_worker_one_frame(autojump_clock, start):
     assert 100 == frames() - before
 
 
-async def test_another_worker_continues_with_the_peer_of_the_machine(
-    autojump_clock: trio.abc.Clock, start: Start
-) -> None:
-    """During a reload of gunicorn, new workers start before the old ones end. No data is lost, and the next worker
-    takes the place that is free."""
+async def test_another_worker_takes_over_the_hosts_peer(autojump_clock: trio.abc.Clock, start: Start) -> None:
+    """During a gunicorn reload, new workers start before the old ones exit. No data is lost, and the next worker takes
+    the free slot.
+    """
     old, new = await start("one"), await start("one")
     await old.store.put("key", 1)
     await old.shutdown()
@@ -87,8 +86,8 @@ async def test_another_worker_continues_with_the_peer_of_the_machine(
     assert {"key": 1, "other": 2} == dict(newest.store.items())
 
 
-async def test_data_is_kept_when_all_workers_have_ended(autojump_clock: trio.abc.Clock, start: Start) -> None:
-    """It does not matter which worker ended last, or how many start again."""
+async def test_data_is_kept_after_all_workers_have_stopped(autojump_clock: trio.abc.Clock, start: Start) -> None:
+    """It does not matter which worker stopped last, or how many start again."""
     workers = [await start("one") for _ in range(3)]
     await workers[2].store.put("key", 1)
     for worker in workers:
@@ -96,8 +95,8 @@ async def test_data_is_kept_when_all_workers_have_ended(autojump_clock: trio.abc
     assert 1 == (await start("one")).store["key"]
 
 
-async def test_three_machines_start_all_workers_at_once(autojump_clock: trio.abc.Clock, start: Start) -> None:
-    """Each machine has one vote. The cluster goes on without one of them, which may then be removed."""
+async def test_three_hosts_can_start_all_their_workers_at_once(autojump_clock: trio.abc.Clock, start: Start) -> None:
+    """Each host has one vote. The cluster keeps working without one of them, which can then be removed."""
     workers: dict[str, Cluster] = {}
 
     async def work(machine: str) -> None:
@@ -119,7 +118,7 @@ async def test_three_machines_start_all_workers_at_once(autojump_clock: trio.abc
 
 
 async def test_a_worker_that_does_not_return_is_removed(autojump_clock: trio.abc.Clock, start: Start) -> None:
-    """Its place is free for a while before that, so that a worker may be replaced."""
+    """Its slot stays vacant for a while first, so that a replacement worker can take it."""
     first, second, third = [await start("one") for _ in range(3)]
     await second.shutdown()
     await third.shutdown()
@@ -131,20 +130,20 @@ async def test_a_worker_that_does_not_return_is_removed(autojump_clock: trio.abc
     assert [] == first.doctor()
 
 
-async def test_a_failure_of_the_peer_of_the_machine_ends_its_worker(
+async def test_a_failure_of_the_hosts_peer_stops_its_worker(
     autojump_clock: trio.abc.Clock, start: Start, tmp_path: Path
 ) -> None:
-    """The worker does not go on without its disk: the block raises the error."""
+    """The worker raises the error instead of running without its disk."""
     (tmp_path / "one").mkdir()
     (tmp_path / "one" / "meta").write_bytes(b"nothing that a peer has written")
     with pytest.raises(CorruptionError, match="meta"):
         await start("one")
 
 
-async def test_a_state_machine_is_copied_for_the_peer_of_the_machine(
+async def test_the_hosts_peer_gets_its_own_copy_of_the_state_machine(
     autojump_clock: trio.abc.Clock, start: Start
 ) -> None:
-    """The application reads its own one."""
+    """Each command is therefore applied only once to the application's instance."""
     machine = Total()
     cluster = await start("one", machine=machine)
     await cluster.propose(b"2")
@@ -153,14 +152,13 @@ async def test_a_state_machine_is_copied_for_the_peer_of_the_machine(
 
 
 @pytest.mark.parametrize("missing", ["node_id", "address", "data_dir"])
-def test_missing_shared_arguments_of_workers_are_refused(missing: str) -> None:
-    """The error says so."""
+def test_workers_require_a_node_id_an_address_and_a_data_dir(missing: str) -> None:
     arguments: dict[str, Any] = {"node_id": "a", "address": "127.0.0.1:7001", "data_dir": "state"}
     with pytest.raises(ConfigurationError, match="workers=True needs"):
         Cluster(**{**arguments, missing: None}, workers=True)
 
 
-def test_transports_and_machines_that_cannot_be_copied_are_refused() -> None:
+def test_transports_and_state_machines_that_cannot_be_copied_are_refused() -> None:
     """A worker may run two peers, and each needs its own."""
 
     class Own(TcpTransport):
@@ -179,8 +177,8 @@ def test_transports_and_machines_that_cannot_be_copied_are_refused() -> None:
 
 
 @pytest.mark.portable
-async def test_workers_leave_out_the_ports_of_members_on_their_host(tmp_path: Path, nursery: trio.Nursery) -> None:
-    """Three machines are tried out on one host, with ports in a row."""
+async def test_workers_skip_the_ports_of_other_members_on_the_same_host(tmp_path: Path, nursery: trio.Nursery) -> None:
+    """Three members run on one host with consecutive ports, as when someone tries replikv out."""
     network, members = MemoryNetwork(), {"a": "host:7001", "b": "host:7002", "c": "host:7003"}
     clusters = [
         Cluster(name, members=members, data_dir=tmp_path / name, workers=True, transport=MemoryTransport(network))

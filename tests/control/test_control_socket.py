@@ -1,4 +1,4 @@
-"""The control socket of a running peer: the calls, and what slow, broken and foreign clients can do."""
+"""The control socket of a running peer: its calls, and how it handles slow, broken and unauthorized clients."""
 
 from __future__ import annotations
 
@@ -53,7 +53,6 @@ def ask(path, call, /, **arguments):
 
 
 async def test_calls_match_the_methods_of_cluster_and_store(tmp_path):
-    """Each call does what the method of the cluster or its store does."""
     async with peer(tmp_path / "a") as cluster:
         store = cluster.store
         call = partial(ask, tmp_path / "a" / "control.sock")
@@ -78,8 +77,8 @@ async def test_calls_match_the_methods_of_cluster_and_store(tmp_path):
         assert (tmp_path / "backup").exists()
 
 
-async def test_errors_have_their_classes(tmp_path):
-    """The client raises what the store would raise. What it does not know of is refused, with the known ones."""
+async def test_errors_keep_their_exception_class(tmp_path):
+    """The client raises what the store would raise. An unknown call or argument raises ConfigurationError."""
     async with peer(tmp_path / "a"):
         for expected, name, arguments in [
             (ConfigurationError, "fetch", {}),
@@ -99,8 +98,8 @@ async def test_errors_have_their_classes(tmp_path):
                 await in_thread(partial(ask, tmp_path / "a" / "control.sock", name, **arguments))
 
 
-async def test_a_lock_lasts_as_long_as_its_call(tmp_path):
-    """Another client waits for it, or is told that it is held. It is free when the connection ends."""
+async def test_a_lock_is_held_until_its_client_disconnects(tmp_path):
+    """In the meantime, a client that does not want to wait is told that the lock is held."""
     async with peer(tmp_path / "a") as cluster:
         path = tmp_path / "a" / "control.sock"
 
@@ -119,7 +118,9 @@ async def test_a_lock_lasts_as_long_as_its_call(tmp_path):
 
 
 async def test_a_lock_reports_its_remaining_time(tmp_path):
-    """A client that asks for it gets the time again and again, until another thread ends the call or the client."""
+    """With ``heartbeat_s``, the client gets periodic updates until another thread ends the call or closes the
+    client.
+    """
     async with peer(tmp_path / "a"):
 
         def use(end):
@@ -156,7 +157,9 @@ async def test_a_stream_raises_no_peer_error_if_its_client_closes_between_two_re
 
 
 async def test_the_socket_answers_as_soon_as_the_cluster_is_open(tmp_path):
-    """Also when it has no leader yet. A socket that cannot be made does not keep the peer from starting."""
+    """This works even before there is a leader. Failing to create the socket does not prevent the peer from
+    starting.
+    """
     transport = MemoryTransport(MemoryNetwork())
     async with Cluster("a", data_dir=tmp_path / "a", members={"a": "a:1", "b": "b:1"}, transport=transport):
         assert "a" == (await in_thread(ask, tmp_path / "a" / "control.sock", "status"))["node_id"]
@@ -166,7 +169,7 @@ async def test_the_socket_answers_as_soon_as_the_cluster_is_open(tmp_path):
 
 
 async def test_only_the_owner_can_connect(tmp_path):
-    """The socket has mode 0600. It is gone when the peer has ended."""
+    """The socket has mode 0600, and is removed when the peer stops."""
     path = tmp_path / "a" / "control.sock"
     async with peer(tmp_path / "a"):
         assert WINDOWS or stat.S_IMODE(path.stat().st_mode) == 0o600
@@ -176,7 +179,7 @@ async def test_only_the_owner_can_connect(tmp_path):
 
 
 async def test_a_left_over_socket_is_replaced(tmp_path):
-    """A process that was killed leaves its socket behind. The next start is not stopped by it."""
+    """A killed process leaves its socket file behind, which must not prevent the next start."""
     (tmp_path / "a").mkdir()
     path = tmp_path / "a" / "control.sock"
     listen(path, 1)[0].close()
@@ -185,7 +188,7 @@ async def test_a_left_over_socket_is_replaced(tmp_path):
 
 
 async def test_a_setting_moves_or_disables_the_socket(tmp_path):
-    """An empty path turns the socket off. A peer in memory has one only at an absolute path."""
+    """An empty path disables the socket. An in-memory peer has a socket only if the path is absolute."""
     async with Cluster("a", data_dir=tmp_path / "a", settings=Settings(control_socket="")) as cluster:
         await cluster.wait_leader()
         assert not (tmp_path / "a" / "control.sock").exists()
@@ -215,8 +218,8 @@ def raw(path, data):
     ],
     ids=["text", "list", "id", "long", "deep", "bytes"],
 )
-async def test_broken_requests_end_the_connection(tmp_path, data, reason):
-    """The client gets the reason, and the peer works on."""
+async def test_a_malformed_request_closes_the_connection(tmp_path, data, reason):
+    """The client is told why, and the peer keeps working."""
     async with peer(tmp_path / "a") as cluster:
         *_, last = await in_thread(raw, tmp_path / "a" / "control.sock", data)
         assert last["id"] is None
@@ -224,8 +227,7 @@ async def test_broken_requests_end_the_connection(tmp_path, data, reason):
         await cluster.store.put("a", 1)
 
 
-async def test_a_client_that_does_not_read_is_disconnected(tmp_path):
-    """It loses its connection, and costs the peer no more than one answer."""
+async def test_a_client_that_does_not_read_does_not_block_the_peer_or_other_clients(tmp_path):
     async with peer(tmp_path / "a") as cluster:
         await cluster.store.put("large", "x" * 1_000_000)
         path = tmp_path / "a" / "control.sock"
@@ -237,7 +239,7 @@ async def test_a_client_that_does_not_read_is_disconnected(tmp_path):
 
 
 async def test_the_number_of_clients_is_limited(tmp_path):
-    """One client too many is told so. The others go on."""
+    """A client over the limit gets an error, and the existing clients are unaffected."""
     async with peer(tmp_path / "a"):
         path = tmp_path / "a" / "control.sock"
 
@@ -252,8 +254,7 @@ async def test_the_number_of_clients_is_limited(tmp_path):
         await in_thread(use)
 
 
-async def test_calls_above_the_limit_of_a_client_wait(tmp_path):
-    """Above the limit, its requests wait, and all are answered."""
+async def test_requests_above_the_per_client_limit_are_queued_and_all_answered(tmp_path):
     async with peer(tmp_path / "a"):
         count = 3 * CALLS_MAX
         requests = b"".join(
@@ -271,8 +272,8 @@ async def test_calls_above_the_limit_of_a_client_wait(tmp_path):
 
 @pytest.mark.posix("forks")
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")  # the fork is deliberate
-async def test_a_forked_child_closes_its_copies(tmp_path):
-    """A client sees the end of the connection when the peer ends, and not when its last child ends."""
+async def test_a_forked_child_closes_its_inherited_connections(tmp_path):
+    """A client sees the connection close when the peer stops, not when the last child process exits."""
     read, write = os.pipe()
     with contextlib.ExitStack() as stack:
         async with peer(tmp_path / "a"):
@@ -296,7 +297,7 @@ def _fork_and_wait(read, write):
 
 
 async def test_a_client_can_inspect_keys_history_and_holders(tmp_path):
-    """Searching keys, the newest changes, the history of a key, and who holds what. Large values are left out."""
+    """Covers key search, recent changes, a key's history, and lock and leadership holders. Large values are omitted."""
     async with peer(tmp_path / "a") as cluster:
         store = cluster.store
         call = partial(ask, tmp_path / "a" / "control.sock")

@@ -1,4 +1,4 @@
-"""The control socket's fallback to loopback TCP: when it is used, who gets in, and where a stale file leads."""
+"""The control socket's fallback to loopback TCP: when it is used, how clients authenticate, and stale address files."""
 
 import contextlib
 import ctypes
@@ -84,7 +84,7 @@ async def test_the_cli_accepts_the_path_of_the_address_file(cluster, path):
     assert path == socket_of(path) == socket_of(path.parent)
 
 
-async def test_a_client_written_from_the_specification_gets_in(cluster, path):
+async def test_a_client_written_from_the_specification_can_authenticate(cluster, path):
     def use():
         address = json.loads(path.read_bytes())
         assert (1, str(path)) == (address["replikv-control-address"], address["path"])
@@ -187,7 +187,7 @@ async def test_a_program_on_a_stale_port_receives_only_a_nonce(path, response, m
     assert len(b"".join(received)) <= len(NONCE) + 1
 
 
-async def test_a_stale_file_does_not_lead_to_another_peer_on_the_same_port(cluster, path, tmp_path):
+async def test_a_stale_file_does_not_connect_to_another_peer_on_the_same_port(cluster, path, tmp_path):
     stale = tmp_path / "b" / "control.sock"
     write_address(stale, LoopbackAddress.read(path).port)
     with pytest.raises(NoPeerError, match="is not the peer that wrote this file"):
@@ -195,7 +195,7 @@ async def test_a_stale_file_does_not_lead_to_another_peer_on_the_same_port(clust
     assert await cluster.store.get("password") is None
 
 
-async def test_a_copied_directory_does_not_lead_to_the_original_peer(cluster, path, tmp_path):
+async def test_a_copied_address_file_does_not_connect_to_the_original_peer(cluster, path, tmp_path):
     copy = tmp_path / "control.sock"
     shutil.copyfile(path, copy)
     with pytest.raises(NoPeerError, match="is a copy of"):

@@ -1,4 +1,4 @@
-"""The search of crash points catches real bugs, replays what it finds, and excuses only what the manual does."""
+"""The crash point search catches real bugs, replays its failures, and exempts only what the manual documents."""
 
 import os
 import re
@@ -25,7 +25,7 @@ def first_failure(scenario, fault):
 
 
 @pytest.mark.slow
-def test_it_catches_a_peer_that_deposes_its_leader_before_it_has_recorded_a_rollback(monkeypatch):
+def test_the_search_catches_a_peer_that_deposes_its_leader_before_recording_a_rollback(monkeypatch):
     def move_to_the_next_term_at_once(decisions, message, *arguments, **named):
         original(decisions, message, *arguments, **named)
         decisions._runtime.driver.node.raft.become_follower(message.term + 1, NO_NODE)
@@ -39,7 +39,7 @@ def test_it_catches_a_peer_that_deposes_its_leader_before_it_has_recorded_a_roll
 
 
 @pytest.mark.slow
-def test_it_catches_a_recovery_that_deletes_the_last_copy_first(monkeypatch):
+def test_the_search_catches_a_recovery_that_deletes_the_last_copy_first(monkeypatch):
     async def clear_first(runtime, *arguments):
         if runtime.storage.outdated and runtime.storage.identity is not None:
             await call_storage(runtime.storage, runtime.storage.clear)
@@ -54,7 +54,7 @@ def test_it_catches_a_recovery_that_deletes_the_last_copy_first(monkeypatch):
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_a_run_is_identical_to_the_plain_one_until_its_fault(fault):
+def test_a_run_matches_the_fault_free_run_until_its_fault(fault):
     case = cases("rejoin-empty")[fault][20]
 
     plain, faulty = (run(each, transcript=True).trial.transcript for each in (Case(case.scenario), case))

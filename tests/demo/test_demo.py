@@ -64,8 +64,8 @@ def leftovers(directory: Path) -> list[object]:
 
 
 @pytest.mark.slow
-def test_the_demo_prints_its_steps_and_leaves_nothing(tmp_path: Path) -> None:
-    """It ends by itself with exit code 0; each step is printed; no process and no file is left."""
+def test_the_demo_prints_its_steps_and_cleans_up(tmp_path: Path) -> None:
+    """It exits with code 0, and leaves no process or file behind."""
     with start_demo(tmp_path) as demo:
         output, errors = demo.communicate(timeout=TIME_MAX_S)
         assert (0, "") == (demo.returncode, errors), output
@@ -91,8 +91,8 @@ def test_the_demo_prints_its_steps_and_leaves_nothing(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.slow_cases("SIGKILL--9")
 @pytest.mark.parametrize(("name", "code"), [("SIGINT", 130), ("SIGTERM", 143), ("SIGKILL", -9)])
-def test_a_demo_that_is_ended_leaves_nothing(name: str, code: int, tmp_path: Path) -> None:
-    """Its processes end and its files are deleted, also when the demo is killed."""
+def test_a_demo_stopped_by_a_signal_cleans_up(name: str, code: int, tmp_path: Path) -> None:
+    """Its child processes exit and its files are deleted, even after SIGKILL."""
     with start_demo(tmp_path) as demo:
         wait_for_output(demo, "are up")
         assert 3 == len(processes_of(tmp_path))
@@ -117,8 +117,8 @@ def test_a_demo_whose_process_dies_fails_with_the_reason(tmp_path: Path) -> None
 
 
 @pytest.mark.slow
-def test_a_demo_with_closed_output_fails_and_leaves_nothing(tmp_path: Path) -> None:
-    """If its output is closed, as by ``head``, the demo prints one line instead of a traceback."""
+def test_a_demo_with_closed_stdout_fails_and_cleans_up(tmp_path: Path) -> None:
+    """If its output is closed, for example by ``head``, the demo prints one line instead of a traceback."""
     with start_demo(tmp_path) as demo:
         assert demo.stdout is not None
         assert demo.stderr is not None

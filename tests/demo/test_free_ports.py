@@ -24,7 +24,6 @@ def test_no_port_is_returned_twice() -> None:
 
 
 def test_ports_in_use_are_left_out() -> None:
-    """A port that is bound is not returned."""
     with contextlib.ExitStack() as stack:
         (first,) = free_ports(1)
         bound = range(first + 1, first + 20)
@@ -35,7 +34,7 @@ def test_ports_in_use_are_left_out() -> None:
 
 
 @pytest.mark.parametrize("count", [3, 4])
-def test_the_fallback_ports_of_workers_stay_out_of_other_test_processes_ports(count):
+def test_fallback_worker_ports_do_not_overlap_the_ports_of_other_test_processes(count):
     blocks = [port_block(index, count) for index in range(count)]
     assert all(lower[-1] + 5 * SPARE_PORTS < upper[0] for lower, upper in itertools.pairwise(blocks))
 

@@ -29,7 +29,7 @@ def test_every_python_block_compiles(block):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("block", [block for block in BLOCKS if block.kind == "program"], ids=str)
-def test_a_program_runs(block, tmp_path):
+def test_the_manuals_complete_programs_run(block, tmp_path):
     run_program(block.code, tmp_path)
 
 

@@ -1,4 +1,4 @@
-"""The examples end by themselves, and print the expected lines."""
+"""The examples exit on their own and print the expected lines."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def case(name: str) -> object:
 
 @pytest.mark.parametrize("name", [case(name) for name in sorted(EXPECTED)])
 def test_an_example_prints_its_expected_lines(name: str, outputs: Mapping[str, Future[str]]) -> None:
-    """It ends by itself, with exit code 0, leaves no file, and has printed the expected lines."""
+    """It also exits with code 0 and leaves no files behind."""
     output = outputs[name].result()
     assert [] == [line for line in EXPECTED[name] if re.search(line, output, re.MULTILINE) is None], output
 

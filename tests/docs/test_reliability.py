@@ -59,7 +59,7 @@ def test_every_exclusion_of_the_simulator_names_existing_code():
                 assert [] == [name for name in ("", *functions) if not exists(f"{path}::{name}")], module
 
 
-def test_every_excused_case_quotes_the_guarantees():
+def test_every_documented_exception_of_the_simulator_quotes_the_guarantees():
     guarantees = " ".join((ROOT / "docs" / "guarantees.md").read_text("utf-8").split())
     text = re.sub(r"\[([^]]+)\]\([^)]+\)", r"\1", guarantees).replace("**", "")
     for *_, exception in rows("Documented exceptions", EXCLUSIONS):

@@ -1,4 +1,4 @@
-"""The same calls of the JSON API to a new gateway and to a new etcd: the answers are the same, revisions included."""
+"""The gateway and a real etcd give the same responses, including revisions, to the same JSON API calls."""
 
 from __future__ import annotations
 
@@ -113,15 +113,15 @@ def servers(tmp_path_factory):
 @pytest.mark.parametrize(
     "calls", [keys, binary_keys, compaction, empty_watches, leases, locks_and_elections, maintenance]
 )
-def test_the_answers_are_those_of_etcd(calls, servers):
-    """Status and body of each."""
+def test_responses_match_those_of_etcd(calls, servers):
+    """Both the status and the body are compared."""
     etcd, gateway = (alike(list(calls(JsonClient(address)))) for address in servers)
     for expected, found in zip(etcd, gateway, strict=True):
         assert expected == found
 
 
-def test_users_get_the_answers_of_etcd(tmp_path):
-    """By etcdctl and by JSON. The gateway has them from the file of ``replikv run``."""
+def test_authentication_and_permission_responses_match_those_of_etcd(tmp_path):
+    """Uses both etcdctl and the JSON API. The gateway reads its users from the config file of ``replikv run``."""
 
     def calls(address):
         for user in "--user=ann:secret", "--user=ann:wrong", "":
@@ -151,7 +151,9 @@ def test_users_get_the_answers_of_etcd(tmp_path):
 
 @pytest.mark.parametrize("system", ["etcd", "gateway"])
 def test_three_members_begin_at_revision_1_and_report_the_loss_of_their_leader(system, tmp_path):
-    """Their URLs take no revision and no lease. A keep-alive stream that requires a leader ends without one."""
+    """Publishing their URLs uses no revision and no lease. A keep-alive stream that requires a leader fails without
+    one.
+    """
 
     async def keep_alive(address, others):
         host, _, port = address.rpartition(":")

@@ -1,4 +1,4 @@
-"""Clients of etcd change bound settings."""
+"""etcd clients can change bound settings."""
 
 import dataclasses
 
@@ -20,8 +20,8 @@ class Shop:
 
 
 @pytest.mark.parametrize("json", [(), ("s/",)])
-async def test_a_put_is_converted_or_refused(json):
-    """The client gets the words of the class."""
+async def test_a_put_is_converted_to_the_fields_type_or_rejected(json):
+    """The client receives the validation message from the settings class."""
     async with Cluster("a") as cluster, connected(cluster, json=json) as client:
         settings = cluster.bind("s/", Shop())
         await client.put(b"s/discount", b"15")
@@ -30,8 +30,8 @@ async def test_a_put_is_converted_or_refused(json):
         assert 15 == settings.discount
 
 
-async def test_the_prefix_of_the_gateway_may_be_a_bound_one():
-    """The gateway's own keys are not taken for unknown fields."""
+async def test_the_gateways_prefix_may_be_a_bound_prefix():
+    """The gateway's own keys are not mistaken for unknown fields."""
     async with Cluster("a") as cluster, connected(cluster, prefix="s/", json=[""]) as client:
         settings = cluster.bind("s/", Shop())
         await client.put(b"discount", b" 15")

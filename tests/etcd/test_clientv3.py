@@ -1,4 +1,4 @@
-"""etcd's own client for Go against a gateway, and against etcd itself."""
+"""etcd's official Go client, run against both a gateway and a real etcd."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from servers import running_etcd, running_peer
 
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("etcd") is None, reason="etcd is not installed")
-def test_clientv3_sees_no_difference(tmp_path):
-    """Its transactions, locks, elections, caches and watches print the same."""
+def test_clientv3_behaves_the_same_against_the_gateway_and_etcd(tmp_path):
+    """Its transactions, locks, elections, caches and watches produce the same output."""
     program = build_go(Path(__file__).with_name("clientv3.go"), tmp_path)
     with running_etcd(tmp_path / "etcd") as etcd, running_peer("--data-dir", tmp_path / "peer") as (_, gateway):
         expected, found = (

@@ -1,4 +1,4 @@
-"""Locks and elections of clients, and of Python processes beside them."""
+"""Locks and elections that are shared between etcd clients and Python processes."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ async def grant(client, ttl=60):
     return (await client.call("Lease/LeaseGrant", LeaseGrantRequest(ttl=ttl))).id
 
 
-async def test_locks_are_taken_in_turn(autojump_clock):
-    """By clients of several members, and by Python's ``Lock``: there is one line."""
+async def test_etcd_clients_and_python_acquire_a_lock_in_fifo_order(autojump_clock):
+    """Clients of different members and Python's ``Lock`` all wait in the same queue."""
     order = []
 
     async def hold(client, name):
@@ -59,8 +59,7 @@ async def test_locks_are_taken_in_turn(autojump_clock):
         assert not list(peers["a"].store.keys("locks/"))
 
 
-async def test_a_client_that_stops_waiting_leaves_the_line(autojump_clock):
-    """Its deadline is over, or it has cancelled the call."""
+async def test_a_lock_waiter_is_removed_from_the_queue_when_its_deadline_expires(autojump_clock):
     async with Cluster("a") as cluster, connected(cluster) as client:
         await client.call("Lock/Lock", LockRequest(name=b"l", lease=await grant(client)))
         with pytest.raises(GrpcError, match="deadline"):
@@ -68,8 +67,7 @@ async def test_a_client_that_stops_waiting_leaves_the_line(autojump_clock):
         assert 1 == len(list(cluster.store.keys("l/")))
 
 
-async def test_a_client_that_waits_loses_its_place_with_its_lease(autojump_clock):
-    """The call ends with the error for a lease that is gone."""
+async def test_a_lock_waiter_fails_with_lease_not_found_when_its_lease_is_revoked(autojump_clock):
     async with Cluster("a") as cluster, connected(cluster) as client:
         await client.call("Lock/Lock", LockRequest(name=b"l", lease=await grant(client)))
         lease = await grant(client)
@@ -84,8 +82,8 @@ async def test_a_client_that_waits_loses_its_place_with_its_lease(autojump_clock
                 await client.call("Lock/Lock", LockRequest(name=b"l", lease=lease))
 
 
-async def test_a_lock_of_python_survives_a_put_from_outside(autojump_clock):
-    """The key stays with its lease, the fence holds, and no other contender enters."""
+async def test_a_python_lock_survives_an_etcd_client_overwriting_its_key(autojump_clock):
+    """The key keeps its lease, the fence still holds, and no other contender acquires the lock."""
     async with running() as peers:
         await peers.leader()
         store = peers["a"].store
@@ -102,7 +100,7 @@ async def test_a_lock_of_python_survives_a_put_from_outside(autojump_clock):
 
 
 async def test_an_election_has_one_leader_that_others_observe(autojump_clock):
-    """Campaign, proclaim, observe, resign."""
+    """Covers Campaign, Proclaim, Observe and Resign."""
     async with Cluster("a") as cluster, connected(cluster) as client:
         with pytest.raises(GrpcError, match="election: no leader"):
             await client.call("Election/Leader", LeaderRequest(name=b"elections/e"))
@@ -138,8 +136,8 @@ async def test_an_election_has_one_leader_that_others_observe(autojump_clock):
             await client.call("Election/Proclaim", ProclaimRequest(leader=first.leader, value=b"late"))
 
 
-async def test_a_second_campaign_of_a_leader_proclaims():
-    """With the same lease it is the same candidate."""
+async def test_a_second_campaign_by_the_leader_updates_its_value():
+    """A campaign with the same lease counts as the same candidate."""
     async with Cluster("a") as cluster, connected(cluster) as client:
         lease = await grant(client)
         first = await client.call("Election/Campaign", CampaignRequest(name=b"e", lease=lease, value=b"one"))

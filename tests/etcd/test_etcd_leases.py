@@ -1,4 +1,4 @@
-"""Leases of clients."""
+"""Leases that etcd clients grant, renew and revoke through the gateway."""
 
 from __future__ import annotations
 
@@ -19,8 +19,7 @@ from replikv.etcd.rpc import (
 )
 
 
-async def test_a_client_may_choose_the_id():
-    """Once, as long as the lease is there."""
+async def test_a_client_may_choose_a_lease_id_that_is_not_in_use():
     async with Cluster("a") as cluster, connected(cluster) as client:
         granted = await client.call("Lease/LeaseGrant", LeaseGrantRequest(ttl=5, id=1234))
         assert (1234, 5, "") == (granted.id, granted.ttl, granted.error)
@@ -35,7 +34,7 @@ async def test_a_client_may_choose_the_id():
 
 
 async def test_one_stream_keeps_many_leases_alive(autojump_clock):
-    """An answer each; a lease that is not there has no time to live."""
+    """Each request gets a response. An unknown lease is reported with a TTL of 0."""
     async with Cluster("a") as cluster, connected(cluster) as client:
         await cluster.wait_leader()
         leases = [(await client.call("Lease/LeaseGrant", LeaseGrantRequest(ttl=3))).id for _ in range(2)]
@@ -56,8 +55,8 @@ async def test_one_stream_keeps_many_leases_alive(autojump_clock):
         assert (-1, 0, []) == (left.ttl, left.granted_ttl, list(left.keys))
 
 
-async def test_a_lease_with_hidden_keys_is_not_revoked():
-    """Clients do not see its hidden keys, and do not delete them."""
+async def test_a_lease_with_hidden_keys_cannot_be_revoked():
+    """Clients can neither see nor delete the hidden keys."""
     async with Cluster("a") as cluster, cluster.leading("job") as leadership, connected(cluster) as client:
         with pytest.raises(GrpcError, match="keys that are hidden from this gateway's clients"):
             await client.call("Lease/LeaseRevoke", LeaseRevokeRequest(id=leadership.lease.id))
@@ -67,14 +66,14 @@ async def test_a_lease_with_hidden_keys_is_not_revoked():
 
 
 async def test_a_single_peer_grants_a_negative_id(autojump_clock):
-    """Also when it has been quiet, and greets no other member."""
+    """This works even if the peer has been idle and exchanges no hellos with other members."""
     async with Cluster("a") as cluster, connected(cluster) as client:
         await trio.sleep(5)
         assert -1 == (await client.call("Lease/LeaseGrant", LeaseGrantRequest(ttl=5, id=-1))).id
 
 
-async def test_the_first_negative_id_brings_new_commands_into_effect(autojump_clock):
-    """Until then, peers of earlier versions can join. Such a lease expires as others do."""
+async def test_the_first_negative_lease_id_raises_the_commands_version(autojump_clock):
+    """Until then, peers of earlier versions can join. The lease expires like any other."""
     async with running() as peers:
         leader = await peers.leader()
         follower = next(cluster for cluster in peers.all if cluster is not leader)

@@ -1,4 +1,4 @@
-"""Values that clients and Python share."""
+"""Values that are shared between etcd clients and Python."""
 
 from __future__ import annotations
 
@@ -37,13 +37,12 @@ async def read(client, key, **fields):
         (uuid.UUID(int=1), '"00000000-0000-0000-0000-000000000001"'),
     ],
 )
-def test_plain_data_is_json(value, text):
-    """Types that JSON lacks are strings or lists."""
+def test_python_values_are_rendered_as_json(value, text):
+    """Types that JSON lacks become strings or lists."""
     assert text == to_json(value)
 
 
-async def test_clients_put_text_and_bytes():
-    """Whatever they look like."""
+async def test_a_put_is_stored_as_text_or_bytes_even_if_it_looks_like_json():
     async with Cluster("a") as cluster, connected(cluster) as client:
         for data, value in [(b"1", "1"), (b"null", "null"), (b"", ""), ("é".encode(), "é"), (b"\xff", b"\xff")]:
             await client.put(b"a", data)
@@ -53,7 +52,7 @@ async def test_clients_put_text_and_bytes():
 
 @pytest.mark.parametrize("text", [b"true", b"[1, 2]", b' {"a":\n1e3, "a": "\\u00e9"}\t', b'"\\/"', b"-0", b"1E400"])
 async def test_json_is_read_back_byte_for_byte(text):
-    """Now, from the past, from watches and transactions; and compares as it was written."""
+    """This applies to current and historical reads, watches, transactions and comparisons."""
     async with Cluster("a") as cluster, connected(cluster, json=["j/"]) as client:
         stream = await client.watch()
         await stream.create(b"j/a", prev_kv=True)
@@ -86,7 +85,7 @@ async def test_an_imported_text_of_an_overwritten_value_is_ignored(stale):
 
 
 async def test_stored_json_text_is_dropped_with_its_value():
-    """Python changes and deletes values without their texts. Stale texts are deleted later."""
+    """Python changes and deletes values without touching their stored JSON text. Stale texts are deleted later."""
     async with Cluster("a") as cluster, connected(cluster, json=["j/"]) as client:
         for key in b"j/a", b"j/b", b"j/c":
             await client.put(key, b"[1, 2]")
@@ -106,7 +105,7 @@ async def test_stored_json_text_is_dropped_with_its_value():
 
 @pytest.mark.parametrize("text", [b"", b"no", b"NaN", b"'a'", b"\xff", b"[" * 100_000, b"1 2"])
 async def test_invalid_json_is_refused(text):
-    """With a sentence, and nothing is changed."""
+    """The error explains the problem, and nothing is changed."""
     async with Cluster("a") as cluster, connected(cluster, json=["j/"]) as client:
         with pytest.raises(GrpcError, match=r"must be JSON, but .+ is not valid JSON"):
             await client.put(b"j/a", text)

@@ -1,4 +1,4 @@
-"""etcdctl against a gateway, and against etcd itself: the same transcripts hold for both."""
+"""etcdctl transcripts, run against both a gateway and a real etcd."""
 
 from __future__ import annotations
 
@@ -51,13 +51,11 @@ def etcd(tmp_path_factory):
 @pytest.mark.slow
 @pytest.mark.parametrize("check", AS_ETCD, ids=lambda check: check.title)
 @pytest.mark.parametrize("server", ["gateway", "etcd"])
-def test_the_gateway_answers_as_etcd_does(server, check, request):
-    """What a transcript states."""
+def test_etcdctl_output_matches_the_transcript_for_both_the_gateway_and_etcd(server, check, request):
     check.run(request.getfixturevalue(server))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("check", OF_GATEWAY, ids=lambda check: check.title)
 def test_gateway_specific_behaviour_matches_its_transcript(gateway, check):
-    """What a transcript states."""
     check.run(gateway)

@@ -1,4 +1,4 @@
-"""The gateway as an application uses it: its block, its address, and its limits of access."""
+"""The gateway as an application uses it: its context manager, its address, and its access restrictions."""
 
 from __future__ import annotations
 
@@ -44,8 +44,8 @@ async def connect(gateway):
     return await trio.open_tcp_stream(host, int(port))
 
 
-async def test_the_gateway_serves_while_its_block_runs():
-    """Then nothing listens any more, and the map has no trace of it."""
+async def test_the_gateway_serves_only_inside_its_with_block():
+    """Afterwards, the port is closed and the gateway has left no keys in the map."""
     async with Cluster("a") as cluster:
         await cluster.store.put("a", "1")
         async with EtcdGateway(cluster, LOCAL) as gateway, GrpcClient.connected(await connect(gateway)) as client:
@@ -79,8 +79,8 @@ async def test_a_cancelled_start_releases_the_port(as_block):
 
 
 @pytest.mark.parametrize("error", [ZeroDivisionError, KeyboardInterrupt])
-async def test_errors_of_the_body_are_not_wrapped(error):
-    """Those of the body, and an address that is taken."""
+async def test_exceptions_are_not_wrapped_in_exception_groups(error):
+    """This applies to exceptions from the ``with`` block, and to the error for an address in use."""
 
     async def fail(cluster):
         async with EtcdGateway(cluster, LOCAL) as gateway:
@@ -94,14 +94,14 @@ async def test_errors_of_the_body_are_not_wrapped(error):
 
 
 @pytest.mark.parametrize("listen", ["", "2379", "localhost", "localhost:", ":2379", "a:b", "a:65536"])
-def test_an_address_has_a_host_and_a_port(listen):
-    """The error shows the expected form."""
+def test_a_listen_address_without_a_host_or_a_valid_port_is_rejected(listen):
+    """The error shows the expected format."""
     with pytest.raises(ConfigurationError, match="expected host:port"):
         EtcdGateway(Cluster("a"), listen)
 
 
-async def test_calls_end_when_the_cluster_closes():
-    """The gateway may be left later."""
+async def test_calls_fail_with_unavailable_after_the_cluster_shuts_down():
+    """The gateway's ``with`` block may outlast the cluster."""
     cluster = Cluster("a")
     async with trio.open_nursery() as nursery:
         await nursery.start(cluster.run)
@@ -113,7 +113,7 @@ async def test_calls_end_when_the_cluster_closes():
 
 
 async def test_with_tls_clients_need_a_certificate():
-    """One of the authority that the context names."""
+    """The certificate must come from the CA that the SSL context trusts."""
     authority = trustme.CA()
     server = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     authority.issue_cert("127.0.0.1").configure_cert(server)
@@ -135,8 +135,7 @@ async def test_with_tls_clients_need_a_certificate():
                         await client.unary(RANGE, RangeRequest(key=b"a"), RangeResponse)
 
 
-async def test_the_log_names_the_clients_that_can_connect(caplog):
-    """At the start."""
+async def test_the_startup_log_says_who_can_connect(caplog):
     caplog.set_level("INFO")
     async with Cluster("a") as cluster, EtcdGateway(cluster, LOCAL):
         assert "any process on this host" in caplog.text
@@ -145,8 +144,8 @@ async def test_the_log_names_the_clients_that_can_connect(caplog):
 # -- access ------------------------------------------------------------------------------------------------------------
 
 
-async def test_a_prefix_is_all_that_clients_see(autojump_clock):
-    """Keys are relative to it."""
+async def test_clients_see_only_keys_under_the_gateways_prefix(autojump_clock):
+    """Their keys are relative to the prefix."""
     async with Cluster("a") as cluster, connected(cluster, prefix="shared/") as client:
         await cluster.store.update({"secret": "1", "shared/a": "2"})
         await client.put(b"b", b"3")
@@ -159,7 +158,7 @@ async def test_a_prefix_is_all_that_clients_see(autojump_clock):
 
 
 async def test_a_read_only_gateway_changes_nothing():
-    """Reads, also those of transactions, work."""
+    """Reads still work, including reads in transactions."""
     async with Cluster("a") as cluster, connected(cluster, read_only=True) as client:
         await cluster.store.put("a", "1")
         read = RequestOp(request_range=RangeRequest(key=b"a"))
@@ -179,8 +178,8 @@ async def test_a_read_only_gateway_changes_nothing():
         assert revision == cluster.store.revision
 
 
-async def test_keys_of_replikv_itself_are_out_of_reach():
-    """A client that deletes everything ends no leadership."""
+async def test_internal_keys_are_hidden_from_clients():
+    """A client that deletes all keys does not end a leadership."""
     async with Cluster("a") as cluster, cluster.leading("job") as leadership, connected(cluster) as client:
         await cluster.store.update({"A": "", "z": ""})
         found = await client.get(b"\0", range_end=b"\0", sort_order=2, limit=5)
@@ -198,7 +197,7 @@ async def test_keys_of_replikv_itself_are_out_of_reach():
 
 
 async def test_all_gateways_agree_on_members_and_leader(autojump_clock):
-    """Each names the leader by an id of the member list, and their hashes are equal."""
+    """Each reports a leader ID from the member list, and their HashKV results are equal."""
     async with running() as peers:
         leader = await peers.leader()
         await leader.store.put("a", {"set": {3, 1, 2}})
@@ -218,7 +217,7 @@ async def test_all_gateways_agree_on_members_and_leader(autojump_clock):
 
 
 async def test_the_member_list_has_the_urls_of_all_gateways():
-    """Clients that synchronize their endpoints learn them there: only of those that show the same keys."""
+    """Clients use the list to sync their endpoints, so it includes only gateways that expose the same keys."""
     async with running() as peers, contextlib.AsyncExitStack() as stack:
         await peers.leader()
         for options in {}, {"prefix": "shared/", "read_only": True}:
@@ -236,8 +235,8 @@ async def test_the_member_list_has_the_urls_of_all_gateways():
                     await trio.sleep(0.01)
 
 
-async def test_urls_take_no_revision_and_go_with_their_gateway(autojump_clock):
-    """A new leader keeps them."""
+async def test_gateway_urls_use_no_revision_and_are_removed_when_the_gateway_stops(autojump_clock):
+    """They survive leader changes."""
     async with running() as peers, connected(peers["c"]) as client:
         await peers.leader()
         async with EtcdGateway(peers["a"], LOCAL) as gateway:
@@ -249,8 +248,8 @@ async def test_urls_take_no_revision_and_go_with_their_gateway(autojump_clock):
         assert ([], 0, []) == (urls_of(client.backend, "a"), peers["c"].store.revision, peers["c"].store.leases())
 
 
-async def test_urls_are_in_the_map_while_a_member_reads_no_announcements(autojump_clock, monkeypatch):
-    """Its gateway looks for them there. Clients do not see their leases."""
+async def test_urls_are_stored_in_the_map_while_a_member_does_not_support_announcements(autojump_clock, monkeypatch):
+    """That member's gateway looks for them there. Their leases are hidden from clients."""
     monkeypatch.setattr("replikv.machine.replica.KNOWN_VERSION", 2)
     async with running() as peers, EtcdGateway(peers["a"], LOCAL) as gateway, connected(peers["a"]) as client:
         await peers.leader()
@@ -268,7 +267,7 @@ async def test_urls_are_in_the_map_while_a_member_reads_no_announcements(autojum
 
 
 async def test_an_isolated_leader_fails_calls_that_require_a_leader_at_once(autojump_clock):
-    """A client that requires a leader does not wait for a timeout. The probe of gRPC still finds the server."""
+    """The client does not have to wait for a timeout. The gRPC health check still reports the server as serving."""
     async with running() as peers, connected(leader := await peers.leader()) as client:
         await client.call("KV/Put", PutRequest(key=b"a"), hasleader="true")
         for node_id in leader.status().progress:
@@ -279,8 +278,7 @@ async def test_an_isolated_leader_fails_calls_that_require_a_leader_at_once(auto
         assert 1 == (await client.call("Health/Check", HealthCheckRequest())).status
 
 
-async def test_the_application_adds_host_names():
-    """For clients of the JSON API."""
+async def test_the_json_api_accepts_host_names_listed_in_hosts():
     async with (
         Cluster("a") as cluster,
         EtcdGateway(cluster, LOCAL, hosts=["etcd.example"]) as gateway,
@@ -292,8 +290,8 @@ async def test_the_application_adds_host_names():
 
 
 @pytest.mark.slow
-async def test_clients_do_not_make_the_leader_hand_over(autojump_clock):
-    """The same processor time does, when it is the application's."""
+async def test_cpu_load_from_gateway_clients_does_not_trigger_a_leadership_transfer(autojump_clock):
+    """The same CPU load does trigger one when it comes from the application."""
     async with running() as peers, connected(leader := await peers.leader()) as client:
         peer_of(leader).supervisor.driver.placement.cpu_s = trio.current_time
         for _ in range(250):
@@ -304,8 +302,8 @@ async def test_clients_do_not_make_the_leader_hand_over(autojump_clock):
         assert not leader.is_leader
 
 
-async def test_a_gateway_that_starts_on_a_quiet_leader_is_listed(autojump_clock):
-    """No hello arrives that would make the leader look for something to record."""
+async def test_a_gateway_that_starts_on_an_idle_leader_is_listed(autojump_clock):
+    """No hello arrives that would prompt the leader to check for something to record."""
     async with running() as peers:
         leader = await peers.leader()
         await trio.sleep(5)

@@ -1,4 +1,4 @@
-"""What clients can make the gateway hold, for how long, and who has to give way. Each transport gets the same tests."""
+"""Limits on the memory and connections that clients can tie up, their timeouts, and eviction, on each transport."""
 
 from __future__ import annotations
 
@@ -166,7 +166,7 @@ def test_all_connections_together_fit_in_the_documented_limit():
 
 @each_transport
 @pytest.mark.parametrize("name", ["put", "watch"])
-async def test_a_guest_is_confined_to_its_allowance(transport, name, autojump_clock):
+async def test_an_unauthenticated_client_is_limited_to_its_memory_allowance(transport, name, autojump_clock):
     async with running_gateway() as gateway:
         guest = await gateway.connect(transport)
         fields = {"key": bytes(200 * KIB)}
@@ -194,7 +194,7 @@ async def test_unfinished_requests_stay_within_the_pool(transport, autojump_cloc
 
 
 @pytest.mark.parametrize("padding", [0, 15_000])
-async def test_open_calls_and_their_headers_count(padding, autojump_clock):
+async def test_open_calls_and_their_headers_count_towards_the_memory_limit(padding, autojump_clock):
     async with running_gateway() as gateway:
         calls = [await gateway.client.client.start(PATHS["put"][0], padding="0" * padding) for _ in range(9)]
         with pytest.raises(GrpcError, match="CALM"):
@@ -367,7 +367,7 @@ async def test_queued_events_are_sent_even_if_the_pool_has_filled_up_since(autoj
         assert 2 == len(await stream.events(2))
 
 
-async def test_the_keys_of_watches_count(autojump_clock, monkeypatch):
+async def test_watch_keys_count_towards_the_memory_limit(autojump_clock, monkeypatch):
     monkeypatch.setattr(limits, "POOL_BYTES", 400 * KIB)
     async with running_gateway(users=None) as gateway:
         stream = await gateway.client.watch()
@@ -419,7 +419,7 @@ async def test_a_refused_stream_does_not_keep_its_connection(transport, name, fi
         assert guest.is_closed
 
 
-async def test_pings_do_not_keep_a_guest_connected(autojump_clock):
+async def test_pings_do_not_keep_an_unauthenticated_client_connected(autojump_clock):
     async with running_gateway() as gateway:
         client = gateway.client.client
         for _ in range(8):
@@ -438,7 +438,7 @@ async def test_a_tls_handshake_times_out(autojump_clock):
         assert trio.current_time() == pytest.approx(9)
 
 
-async def test_a_guest_may_keep_polling(autojump_clock):
+async def test_an_unauthenticated_client_may_keep_polling_health(autojump_clock):
     async with running_gateway() as gateway:
         http = HttpClient(gateway.listener.connect())
         for _ in range(5):
@@ -477,7 +477,7 @@ def few_connections(monkeypatch):
     ("users", "has_token"), [(USERS, False), slow(USERS, True), slow(None, False)], ids=["guests", "users", "no users"]
 )
 @pytest.mark.parametrize("behavior", ["silent", "unfinished", "refused watch", "unread"])
-async def test_stalled_connections_give_way_to_users(
+async def test_stalled_connections_are_evicted_to_make_room_for_users(
     transport, users, has_token, behavior, few_connections, autojump_clock
 ):
     """An established watch is not disturbed."""
@@ -519,7 +519,7 @@ async def test_reconnecting_guests_do_not_interrupt_a_login(few_connections, aut
         nursery.cancel_scope.cancel()
 
 
-async def test_the_host_with_the_most_guests_gives_way(few_connections):
+async def test_the_host_with_the_most_unauthenticated_connections_loses_one_first(few_connections):
     shared = limits.Limits()
     with contextlib.ExitStack() as stack:
         clients = [stack.enter_context(shared.connected(f"{host}:1")) for host in "abbb"]
@@ -539,7 +539,7 @@ async def test_a_connection_is_refused_if_all_others_are_in_use(transport, few_c
         assert "connection refused: too many clients" in caplog.text
 
 
-async def test_guests_and_users_take_turns():
+async def test_unauthenticated_and_authenticated_clients_get_alternating_time_slices():
     """Otherwise new connections would time out behind busy users, or users would wait behind a flood of guests."""
     shared, order = limits.Limits(), []
 

@@ -1,4 +1,4 @@
-"""Calls: their messages, status, deadlines and cancellation."""
+"""gRPC calls: messages, status codes, deadlines and cancellation."""
 
 from __future__ import annotations
 
@@ -40,7 +40,6 @@ async def call(services, request, *, path=RANGE, **metadata):
 
 
 async def test_a_call_returns_the_result_of_its_handler():
-    """The request arrives as a message, and so does the response."""
     found = await call(ranging(echo), RangeRequest(key=b"a", limit=3))
     assert RangeResponse(kvs=(KeyValue(key=b"a"),), count=3) == found
 
@@ -65,15 +64,15 @@ async def test_failing_with_another_tasks_exception_does_not_disturb_that_task()
         finished.set()
 
 
-async def test_a_message_may_be_larger_than_the_windows():
-    """Both sides grant more while it arrives."""
+async def test_a_message_may_be_larger_than_the_flow_control_window():
+    """Both sides send window updates while it is in transit."""
     key = bytes(range(250)) * 8000
     found = await call(ranging(echo), RangeRequest(key=key))
     assert key == found.kvs[0].key
 
 
-async def test_a_handler_knows_the_metadata_and_the_deadline(autojump_clock):
-    """Clients of etcd send some, such as hasleader."""
+async def test_a_handler_receives_the_metadata_and_the_deadline(autojump_clock):
+    """Clients of etcd send metadata such as ``hasleader``."""
     contexts = []
 
     async def handle(request, context):
@@ -92,7 +91,7 @@ async def fails_with(status, message, *arguments, **options):
 
 @pytest.mark.parametrize("text", ["etcdserver: key is not provided", "100 % größer\n", ""])
 async def test_an_error_arrives_with_its_status_and_text(text):
-    """Clients of etcd compare the text."""
+    """Clients of etcd match on the text."""
 
     async def refuse(request, context):
         raise GrpcError(Status.INVALID_ARGUMENT, text)
@@ -100,8 +99,8 @@ async def test_an_error_arrives_with_its_status_and_text(text):
     await fails_with(Status.INVALID_ARGUMENT, text, ranging(refuse), RangeRequest())
 
 
-async def test_an_error_may_come_from_a_nursery():
-    """A handler with tasks raises a group."""
+async def test_a_grpc_error_is_unwrapped_from_an_exception_group():
+    """A handler that uses a nursery raises an exception group."""
 
     async def refuse():
         raise GrpcError(Status.NOT_FOUND, "none")
@@ -114,8 +113,8 @@ async def test_an_error_may_come_from_a_nursery():
     await fails_with(Status.NOT_FOUND, "none", ranging(handle), RangeRequest())
 
 
-async def test_a_fault_of_a_handler_ends_its_call_only(caplog):
-    """The client gets INTERNAL without particulars, and the log has the traceback."""
+async def test_an_unexpected_exception_in_a_handler_fails_only_its_own_call(caplog):
+    """The client gets INTERNAL without the exception's message, and the traceback is logged."""
 
     async def handle(request, context):
         if not request.key:
@@ -132,13 +131,13 @@ async def test_a_fault_of_a_handler_ends_its_call_only(caplog):
 
 
 async def test_unknown_methods_are_unimplemented():
-    """Clients fall back to others, or tell their user."""
+    """Clients then fall back to another method, or report the error."""
     await fails_with(Status.UNIMPLEMENTED, "unknown service x.Y", {}, RangeRequest(), path="/x.Y/Z")
     message = "unknown method Put for service test.KV"
     await fails_with(Status.UNIMPLEMENTED, message, ranging(echo), RangeRequest(), path="/test.KV/Put")
 
 
-async def test_a_call_ends_at_its_deadline(autojump_clock):
+async def test_a_call_fails_with_deadline_exceeded_at_its_deadline(autojump_clock):
     """Its handler is cancelled."""
 
     async def handle(request, context):
@@ -151,14 +150,14 @@ async def test_a_call_ends_at_its_deadline(autojump_clock):
 
 @pytest.mark.parametrize("timeout", ["", "S", "1", "-1S", "1x", "123456789S", "²S"])
 async def test_a_malformed_timeout_is_an_error(timeout):
-    """A call never runs without the deadline that its client meant."""
+    """A call must never run without the deadline that its client intended."""
     error = await call(ranging(echo), RangeRequest(), grpc_timeout=timeout)
     assert error.status == Status.INTERNAL
     assert "malformed grpc-timeout" in error.message
 
 
 async def test_a_cancelled_call_cancels_its_handler(autojump_clock):
-    """The others of the connection go on."""
+    """Other calls on the same connection are unaffected."""
     begun, cancelled = trio.Event(), trio.Event()
 
     async def handle(request, context):
@@ -180,7 +179,7 @@ async def test_a_cancelled_call_cancels_its_handler(autojump_clock):
 
 
 async def test_an_invalid_request_is_refused():
-    """Compressed, too large, cut off, malformed, missing."""
+    """The message is compressed, too large, truncated, malformed or missing."""
     expected = {
         b"\x01\0\0\0\x01a": Status.UNIMPLEMENTED,
         b"\0" + (MESSAGE_BYTES_MAX + 1).to_bytes(4): Status.RESOURCE_EXHAUSTED,
@@ -200,7 +199,7 @@ async def test_an_invalid_request_is_refused():
 
 
 async def test_a_stream_carries_messages_both_ways():
-    """A client that has ended its side still receives."""
+    """A client that has half-closed the stream still receives messages."""
 
     async def handle(requests, send, context):
         seen = [request.cancel_request.watch_id async for request in requests]
@@ -217,8 +216,8 @@ async def test_a_stream_carries_messages_both_ways():
         assert await watch.receive(WatchResponse) is None
 
 
-async def test_a_server_may_answer_one_request_many_times():
-    """As etcd's Snapshot and Observe do."""
+async def test_a_server_streaming_call_returns_several_responses():
+    """Examples are etcd's Snapshot and Observe."""
 
     async def handle(request, send, context):
         for count in range(request.limit):
@@ -233,9 +232,7 @@ async def test_a_server_may_answer_one_request_many_times():
         assert await begun.receive(RangeResponse) is None
 
 
-async def test_a_response_may_be_encoded_in_parts():
-    """The client gets one message."""
-
+async def test_a_response_encoded_in_several_pieces_arrives_as_one_message():
     async def handle(request, context):
         parts = [RangeResponse(count=2), *(RangeResponse(kvs=[KeyValue(key=key)]) for key in (b"a", b"b"))]
         return [part.SerializeToString() for part in parts]

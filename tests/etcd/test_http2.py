@@ -1,4 +1,4 @@
-"""Connections: what they carry, and what one client can do to the server."""
+"""HTTP/2 connections: keep-alive, flow control, and protection against abusive clients."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ async def works(client):
 
 @pytest.mark.slow
 async def test_a_client_may_ping_for_hours(autojump_clock):
-    """Watches do so every ten seconds. Other servers take it for abuse after the third ping."""
+    """Watch clients ping every ten seconds. Other servers treat that as abuse after the third ping."""
     async with connected() as client:
         for _ in range(2000):
             client.h2.ping(b"12345678")
@@ -58,16 +58,15 @@ async def test_a_client_may_ping_for_hours(autojump_clock):
         assert await works(client)
 
 
-async def test_a_silent_client_is_pinged_and_kept(autojump_clock):
-    """It answers, so it is there."""
+async def test_an_idle_client_that_answers_pings_stays_connected(autojump_clock):
     async with connected() as client:
         await trio.sleep(3600)
         assert client.pings == pytest.approx(60, abs=2)
         assert await works(client)
 
 
-async def test_a_client_that_has_vanished_is_closed(autojump_clock):
-    """It does not answer a ping: its calls are cancelled, so that their locks and watches end."""
+async def test_a_client_that_does_not_answer_pings_is_disconnected(autojump_clock):
+    """Disconnecting cancels its calls, which ends their locks and watches."""
     async with serving(SERVICES) as listener:
         stream = listener.connect()
         client = GrpcClient(stream)
@@ -79,8 +78,8 @@ async def test_a_client_that_has_vanished_is_closed(autojump_clock):
         assert trio.current_time() > 60
 
 
-async def test_a_client_that_says_goodbye_gets_its_last_answers():
-    """Java's client sends GOAWAY, and then waits for the calls that are open."""
+async def test_open_calls_are_answered_after_the_client_sends_goaway():
+    """Java's client sends GOAWAY and then waits for its open calls."""
     async with connected() as client:
         call = await client.start(RANGE)
         await client.send_raw(b"\0\0\x08\x07\0\0\0\0\0" + bytes(8))
@@ -89,8 +88,8 @@ async def test_a_client_that_says_goodbye_gets_its_last_answers():
         assert (await call.receive(RangeResponse)).count == 1
 
 
-async def test_many_calls_may_be_open(monkeypatch, autojump_clock):
-    """Each lock that a client waits for is one. Those that are cancelled leave room for others."""
+async def test_cancelled_calls_do_not_count_towards_the_stream_limit(monkeypatch, autojump_clock):
+    """A client has one open call for each lock that it is waiting for."""
     monkeypatch.setattr(http2, "STREAMS_MAX", 200)
     async with connected() as client:
         calls = [await client.start(RANGE) for _ in range(http2.STREAMS_MAX - 1)]
@@ -106,7 +105,7 @@ async def test_many_calls_may_be_open(monkeypatch, autojump_clock):
 
 
 async def test_a_client_that_does_not_read_holds_up_only_itself(autojump_clock):
-    """Its responses wait, no more than its window is sent, and others are served."""
+    """Its responses wait for flow control while other clients are served."""
     async with serving(SERVICES) as listener, GrpcClient.connected(listener.connect(), reads=False) as slow:
         call = await slow.start(RANGE)
         await call.send(RangeRequest(limit=1_000_000))
@@ -120,8 +119,8 @@ async def test_a_client_that_does_not_read_holds_up_only_itself(autojump_clock):
 
 
 @pytest.mark.slow
-async def test_a_client_that_reads_nothing_is_not_read_either(autojump_clock):
-    """Errors are sent without flow control: the server stops reading before they fill its memory."""
+async def test_the_server_stops_reading_from_a_client_that_reads_nothing(autojump_clock):
+    """Error responses are not flow-controlled, so without backpressure they would fill the server's memory."""
     async with serving(SERVICES) as listener:
         listener_of_one = MemoryListener(trio.testing.lockstep_stream_pair)
         async with trio.open_nursery() as nursery:
@@ -161,8 +160,8 @@ FLOODS = {
 
 
 @pytest.mark.parametrize("flood", FLOODS)
-async def test_a_flood_of_frames_ends_the_connection(flood, autojump_clock):
-    """Each costs the server time and serves no call."""
+async def test_a_flood_of_frames_closes_the_connection(flood, autojump_clock):
+    """These frames cost the server time without advancing any call."""
     async with connected() as client:
         call = await client.start(RANGE)
         await client.send_raw(FLOODS[flood](client, call) * 500)
@@ -174,8 +173,8 @@ async def test_a_flood_of_frames_ends_the_connection(flood, autojump_clock):
 
 
 @pytest.mark.slow
-async def test_a_flood_of_resets_ends_the_connection(autojump_clock):
-    """Calls that are cancelled at once cost the client nothing (CVE-2023-44487)."""
+async def test_a_flood_of_stream_resets_closes_the_connection(autojump_clock):
+    """In this "rapid reset" attack, immediately cancelled calls cost the client nothing (CVE-2023-44487)."""
     async with connected() as client:
         with contextlib.suppress(trio.BrokenResourceError, h2.exceptions.ProtocolError):
             for _ in range(3000):
@@ -185,7 +184,7 @@ async def test_a_flood_of_resets_ends_the_connection(autojump_clock):
 
 
 async def test_frames_are_handled_a_few_at_a_time():
-    """A client that sends ten thousand at once does not stop the cluster's own tasks."""
+    """A burst of frames from one client must not starve the cluster's own tasks."""
     turns = 0
 
     async def count_turns():
@@ -212,8 +211,8 @@ async def test_frames_are_handled_a_few_at_a_time():
         frame(1, 0, 1, b"") + frame(9, 0, 1, bytes(16_000)) * 2,
     ],
 )
-async def test_an_oversized_frame_or_header_ends_the_connection(data, autojump_clock):
-    """A frame above the limit, and headers without end (CVE-2024-27316)."""
+async def test_an_oversized_frame_or_header_closes_the_connection(data, autojump_clock):
+    """Covers a frame above the size limit, and a CONTINUATION flood (CVE-2024-27316)."""
     async with connected() as client:
         await client.send_raw(data)
         await client.closed.wait()
@@ -235,7 +234,7 @@ async def test_the_header_size_limit_applies_after_decompression(autojump_clock)
     [(b"GET / HTTP/1.1\r\n\r\n", "invalid HTTP/2"), (b"\x16\x03\x01\x02\0\x01", "the client uses TLS")],
 )
 async def test_a_client_of_another_protocol_is_disconnected(data, reason, caplog, autojump_clock):
-    """And the log says what it was."""
+    """The log gives the reason."""
     async with serving(SERVICES) as listener:
         stream = listener.connect()
         await stream.send_all(data)
@@ -245,7 +244,7 @@ async def test_a_client_of_another_protocol_is_disconnected(data, reason, caplog
 
 
 async def test_a_connection_without_a_preface_times_out(autojump_clock):
-    """Within ten seconds, so that idle sockets do not use up the server's connections."""
+    """The timeout is ten seconds, so that idle sockets do not exhaust the server's connections."""
     async with serving(SERVICES) as listener:
         stream = listener.connect()
         while await stream.receive_some():
@@ -260,7 +259,7 @@ async def test_a_connection_without_a_preface_times_out(autojump_clock):
 )
 @example([(1, 4, 3, b"")])  # opens a stream, and the server answers on it
 def test_arbitrary_bytes_cause_no_server_error(caplog, frames):
-    """Whatever a client sends ends its connection at most. The log has no traceback."""
+    """At worst, the connection is closed. No error is logged."""
 
     async def main():
         async with serving(SERVICES) as listener, GrpcClient.connected(listener.connect()) as client:
@@ -294,8 +293,8 @@ def contexts(*, client_has_certificate):
     return server, client
 
 
-async def test_tls_asks_for_certificates():
-    """On a real socket. The protocol h2 is agreed on, as gRPC's libraries demand."""
+async def test_mutual_tls_works_and_negotiates_h2():
+    """Uses a real socket. gRPC libraries require h2 to be negotiated through ALPN."""
     accepting, dialing = contexts(client_has_certificate=True)
     listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
     port = listeners[0].socket.getsockname()[1]
@@ -311,7 +310,7 @@ async def test_tls_asks_for_certificates():
 
 
 async def test_a_client_without_certificate_is_refused(caplog):
-    """And the log says why."""
+    """The log gives the reason."""
     accepting, dialing = contexts(client_has_certificate=False)
     async with serving(SERVICES, tls=accepting) as listener:
         stream = trio.SSLStream(listener.connect(), dialing, server_hostname="localhost", https_compatible=True)

@@ -1,4 +1,4 @@
-"""The JSON API: its connections, its limits, and whom it refuses. ``test_as_etcd.py`` compares its answers."""
+"""The JSON API: connections, limits and rejected requests. ``test_as_etcd.py`` compares its responses with etcd's."""
 
 from __future__ import annotations
 
@@ -26,7 +26,9 @@ async def served(**options):
 
 
 async def test_one_connection_carries_many_calls(autojump_clock):
-    """Also after errors, and with the paths of older clients. Fields have two spellings; unknown ones are skipped."""
+    """The connection survives errors, and older clients' paths work. Fields may be snake_case or camelCase, and unknown
+    fields are ignored.
+    """
     async with served() as (cluster, http):
         assert (200, {"etcdserver": "3.4.0", "etcdcluster": "3.4.0"}) == await http.call("/version", method="GET")
         assert 404 == (await http.call("/v2/keys", {"a": 1}))[0]
@@ -39,8 +41,8 @@ async def test_one_connection_carries_many_calls(autojump_clock):
         assert "a" == (await http.call("/v3/cluster/member/list"))[1]["members"][0]["name"]
 
 
-async def test_a_large_range_is_one_object(autojump_clock):
-    """It is written in parts."""
+async def test_a_large_range_is_returned_as_one_json_object(autojump_clock):
+    """The server writes it in several pieces."""
     async with served() as (cluster, http):
         await cluster.store.update({str(number): "" for number in range(1000)})
         _, found = await http.call(RANGE, {"key": b"\0", "range_end": b"\0"})
@@ -59,8 +61,8 @@ async def test_a_large_range_is_one_object(autojump_clock):
         *(({"host": host}, 200) for host in ("localhost:2379", "127.0.0.1:2379", "[::1]:2379", "[::1]", "TEST")),
     ],
 )
-async def test_a_page_in_a_browser_is_refused(autojump_clock, headers, status):
-    """It has a foreign Origin, or a name of its own that points here."""
+async def test_requests_from_web_pages_are_rejected(autojump_clock, headers, status):
+    """They have a foreign Origin, or a foreign host name that resolves to this server (DNS rebinding)."""
     async with served() as (cluster, http):
         assert status == (await http.call(PUT, {"key": b"a"}, **headers))[0]
         assert (status == 200) == ("a" in cluster.store)
@@ -68,7 +70,7 @@ async def test_a_page_in_a_browser_is_refused(autojump_clock, headers, status):
 
 @pytest.mark.portable
 async def test_malformed_and_large_requests_are_refused(autojump_clock, caplog):
-    """The connection goes on, and the log has no traceback."""
+    """The connection stays usable, and no traceback is logged."""
     malformed = [b"{", b"[]", b"1", b"\xff", b'{"key":"\\', b'{"a":' * 2000 + b"1" + b"}" * 2000]
     malformed += [{"key": key} for key in ("foo", "a b!", 1, ["YQ=="])]
     malformed += [{"key": b"a", "limit": limit} for limit in ("x", 2**70, 1.5, [], float("inf"))]
@@ -98,7 +100,7 @@ async def test_malformed_and_large_requests_are_refused(autojump_clock, caplog):
     ids=range(7),
 )
 async def test_broken_and_idle_connections_are_closed(autojump_clock, data, expected, caplog):
-    """So they do not use up the connections of the server."""
+    """Otherwise, they would exhaust the server's connections."""
     async with served() as (_, http):
         await http.stream.send_all(data)
         with trio.fail_after(200):
@@ -106,8 +108,10 @@ async def test_broken_and_idle_connections_are_closed(autojump_clock, data, expe
     assert "Traceback" not in caplog.text
 
 
-async def test_a_watch_is_a_stream_in_both_directions(autojump_clock):
-    """Requests may come later, in any pieces. Each response is a chunk. The watches end with the connection."""
+async def test_a_watch_is_a_bidirectional_stream(autojump_clock):
+    """Further requests may arrive later, split at any byte. Each response is one chunk. Closing the connection ends its
+    watches.
+    """
     async with served() as (cluster, http):
         await http.begin("/v3/watch", expect="100-continue")
         assert 100 == (await http.receive()).status_code
@@ -128,8 +132,7 @@ async def test_a_watch_is_a_stream_in_both_directions(autojump_clock):
         assert 0 == cluster.metrics().watches
 
 
-async def test_a_client_that_goes_stops_waiting_for_a_lock(autojump_clock):
-    """Its key is deleted."""
+async def test_a_lock_waiters_key_is_deleted_when_it_disconnects(autojump_clock):
     async with served() as (cluster, http):
         await http.call("/v3/lock/lock", {"name": b"l"})
         await http.begin("/v3/lock/lock")
@@ -146,8 +149,8 @@ class Shop:
     discount: int = 0
 
 
-async def test_the_rules_of_grpc_hold(autojump_clock):
-    """The prefix, hidden keys, bound settings, users, and a gateway that only reads."""
+async def test_the_json_api_enforces_the_same_access_rules_as_grpc(autojump_clock):
+    """Covers the prefix, hidden keys, bound settings, users and read-only mode."""
     async with served(prefix="s/", users={"ann": {"password": "p", "write": [""]}}) as (cluster, http):
         settings = cluster.bind("s/shop/", Shop())
         assert "etcdserver: user name is empty" == (await http.call(RANGE, {"key": b"a"}))[1]["error"]
@@ -164,7 +167,7 @@ async def test_the_rules_of_grpc_hold(autojump_clock):
 
 
 async def test_health_needs_a_quorum(autojump_clock):
-    """The status does not, even while the map is new."""
+    """The status call does not, even on a new map."""
     async with running() as peers:
         await peers.leader()
         async with connected(peers["a"]) as client:

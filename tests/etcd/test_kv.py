@@ -1,4 +1,4 @@
-"""Ranges, puts and transactions, as far as etcdctl does not reach them."""
+"""Range, put and transaction behaviour that the etcdctl tests do not cover."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ async def keys_of(client, **fields):
     return [kv.key for kv in (await client.get(**fields)).kvs]
 
 
-async def test_headers_have_the_member_and_the_revision():
-    """The revision is that of the keys: a watch from the next one on misses nothing."""
+async def test_response_headers_include_the_member_and_the_revision():
+    """The revision matches the returned keys, so a watch that starts at the next revision misses nothing."""
     async with Cluster("a") as cluster, connected(cluster) as client:
         put = await client.put(b"a", b"1")
         got = await client.get(b"a")
@@ -47,7 +47,7 @@ async def test_headers_have_the_member_and_the_revision():
 
 
 async def test_the_revision_of_an_empty_map_is_1(autojump_clock):
-    """To clients, 0 is no revision. The first put has revision 2, and leaves no other key in the map."""
+    """Clients treat 0 as "no revision". The first put gets revision 2, and leaves no other key in the map."""
     async with Cluster("a") as cluster, connected(cluster) as client:
         found = await client.get(**ALL)
         assert (1, 0) == (found.header.revision, found.count)
@@ -55,8 +55,8 @@ async def test_the_revision_of_an_empty_map_is_1(autojump_clock):
         assert ["a"] == list(cluster.store)
 
 
-async def test_bounds_need_not_be_text():
-    """The end of a prefix is its last byte incremented, whatever comes of it."""
+async def test_range_bounds_need_not_be_valid_utf_8():
+    """Clients compute the end of a prefix by incrementing its last byte, which may produce invalid UTF-8."""
     async with Cluster("a") as cluster, connected(cluster) as client:
         names = ["a", "a\x7f", "é", "ê", "퟿", "\ue000", "\U0010ffff", "\U0010ffff\U0010ffff"]
         await cluster.store.update(dict.fromkeys(names, ""))
@@ -76,8 +76,10 @@ PIECES = [
 ]
 
 
-def test_any_bytes_are_a_key_and_keep_their_order():
-    """All keys of up to three pieces, among them cut characters, surrogates and the escape itself."""
+def test_arbitrary_byte_keys_round_trip_and_keep_their_order():
+    """Tries all keys of up to three pieces, including truncated characters, surrogates and the escape
+    character itself.
+    """
     keys = sorted({b"".join(pieces) for size in (1, 2, 3) for pieces in itertools.product(PIECES, repeat=size)})
     stored = [decode_key(key).encode().decode() for key in keys]
     assert sorted(set(stored)) == stored
@@ -104,8 +106,8 @@ async def test_a_large_range_does_not_block_other_tasks():
         nursery.cancel_scope.cancel()
 
 
-async def test_filters_by_revision_leave_the_count_alone():
-    """It is that of the range."""
+async def test_revision_filters_do_not_affect_the_count():
+    """The count is the number of keys in the whole range."""
     async with Cluster("a") as cluster, connected(cluster) as client:
         revisions = [await cluster.store.put(key, "") for key in "abc"]
         await cluster.store.put("a", "")
@@ -117,8 +119,8 @@ async def test_filters_by_revision_leave_the_count_alone():
         assert ([], 3) == (list(found.kvs), found.count)
 
 
-async def test_a_large_range_arrives_whole():
-    """It is read and encoded in slices, all of one revision."""
+async def test_a_large_range_is_returned_in_full():
+    """It is read and encoded in slices, all at the same revision."""
     async with Cluster("a") as cluster, connected(cluster) as client:
         for start in range(0, 3000, 1000):
             await cluster.store.update({f"{number:04}": str(number) for number in range(start, start + 1000)})
@@ -128,7 +130,7 @@ async def test_a_large_range_arrives_whole():
 
 
 async def test_a_large_range_is_deleted_in_steps():
-    """A transaction has a limit, and a delete of a prefix has none."""
+    """A transaction's size is limited, but a range deletion's is not."""
     async with Cluster("a") as cluster, connected(cluster) as client:
         for start in range(0, 3000, 1000):
             await cluster.store.update({f"{number:04}": "" for number in range(start, start + 1000)})
@@ -156,7 +158,7 @@ async def test_a_large_range_is_deleted_in_steps():
     ],
 )
 async def test_values_are_compared_as_clients_read_them(stored, read):
-    """Whatever type they have in Python."""
+    """Their Python type makes no difference."""
     holds = {
         CompareResult.EQUAL: operator.eq,
         CompareResult.NOT_EQUAL: operator.ne,
@@ -172,8 +174,8 @@ async def test_values_are_compared_as_clients_read_them(stored, read):
                     assert compare(read, operand) == (await client.txn([asked])).succeeded, (result, operand)
 
 
-async def test_a_range_compares_if_all_its_keys_do():
-    """One without keys compares as a key that is not there, but for its value."""
+async def test_a_range_comparison_succeeds_only_if_it_holds_for_every_key():
+    """An empty range compares like a missing key, except that a value comparison fails."""
     async with Cluster("a") as cluster, connected(cluster) as client:
         await cluster.store.update({"r/a": 1, "r/b": 2})
         await cluster.store.put("r/b", 2)
@@ -195,8 +197,8 @@ async def test_a_range_compares_if_all_its_keys_do():
         assert await holds(CompareResult.GREATER, CompareTarget.VERSION, version=-1)
 
 
-async def test_transactions_nest_and_see_what_was_written_before():
-    """All comparisons are of the state before."""
+async def test_a_nested_transaction_reads_earlier_writes_of_the_outer_one():
+    """Comparisons, however, are all evaluated against the state before the transaction."""
     async with Cluster("a") as cluster, connected(cluster) as client:
         inner = TxnRequest(
             compare=[Compare(result=CompareResult.EQUAL, target=CompareTarget.VERSION, key=b"a", version=0)],
@@ -214,8 +216,7 @@ async def test_transactions_nest_and_see_what_was_written_before():
         assert ([b"a"], 2, True) == ([kv.key for kv in found.kvs], found.count, found.more)
 
 
-async def test_a_kept_key_is_checked_only_in_the_branch_that_runs():
-    """The other branch does not miss it."""
+async def test_ignore_value_requires_the_key_to_exist_only_in_the_branch_that_runs():
     missing = [Compare(result=CompareResult.EQUAL, target=CompareTarget.VERSION, key=b"a", version=0)]
     keep = [putting(b"a", ignore_value=True)]
     async with Cluster("a") as cluster, connected(cluster) as client:
@@ -227,7 +228,7 @@ async def test_a_kept_key_is_checked_only_in_the_branch_that_runs():
 
 
 async def test_large_transactions_are_refused():
-    """By etcd's text."""
+    """The errors use etcd's wording."""
     async with Cluster("a") as cluster, connected(cluster) as client:
         await client.txn([], [putting(b"%d" % number) for number in range(128)])
         with pytest.raises(GrpcError, match="too many operations in txn request"):
@@ -242,9 +243,7 @@ async def test_large_transactions_are_refused():
 
 
 @pytest.mark.slow
-async def test_concurrent_changes_of_a_type_do_not_mislead_a_comparison(autojump_clock):
-    """A counter by compare and set from outside loses nothing, though Python changes the type meanwhile."""
-
+async def test_compare_and_swap_loses_no_update_while_python_changes_the_values_type(autojump_clock):
     async def add(client):
         for _ in range(20):
             while True:
@@ -268,7 +267,7 @@ async def test_concurrent_changes_of_a_type_do_not_mislead_a_comparison(autojump
 
 
 async def test_without_a_quorum_only_serializable_reads_are_answered(autojump_clock):
-    """The others end with the error that clients take for a reason to try another member."""
+    """Other requests fail with the error that makes clients try another member."""
     async with running() as peers:
         await peers.leader()
         await peers["a"].store.put("a", "1")
@@ -285,7 +284,7 @@ async def test_without_a_quorum_only_serializable_reads_are_answered(autojump_cl
 
 
 async def test_a_new_map_answers_serializable_reads_without_a_quorum(autojump_clock):
-    """They do not wait for the change that brings it to revision 1."""
+    """They do not wait for the write that brings the map to revision 1."""
     async with running() as peers:
         await peers.leader()
         await peers.kill("b")
@@ -296,8 +295,8 @@ async def test_a_new_map_answers_serializable_reads_without_a_quorum(autojump_cl
 
 
 @pytest.mark.parametrize("json", [(), ("1",)])
-async def test_a_range_has_the_entries_of_single_gets(json):
-    """It takes text and bytes as they are stored, whatever their length."""
+async def test_a_range_returns_the_same_entries_as_individual_gets(json):
+    """A range read takes text and bytes directly from their stored form, whatever their length."""
     values = [1, None, ["a"], *(one * size for one in ("a", b"\xff") for size in (0, 23, 24, 255, 256, 65536)), "é"]
     async with Cluster("a") as cluster, connected(cluster, prefix="p/", json=json) as client:
         lease = await cluster.store.grant_lease(600)

@@ -91,7 +91,7 @@ async def test_a_transaction_reads_more_keys_than_a_command_may_touch():
         assert json.dumps(MessageToDict(done), separators=(",", ":")).encode() == b"".join(pieces)
 
 
-async def test_reads_are_of_the_transactions_revision_despite_writes_and_compaction(autojump_clock):
+async def test_transaction_reads_see_one_revision_despite_concurrent_writes_and_compaction(autojump_clock):
     """Each write sets two keys to the same value, and the history is compacted as fast as possible."""
 
     async def churn(store):
@@ -161,8 +161,12 @@ async def test_only_a_full_map_is_reported_as_out_of_space(limit):
 
 
 @pytest.mark.parametrize(("writes", "compacts"), [(True, False), (True, True), (False, True)])
-async def test_a_replica_that_skips_the_transaction_by_installing_a_snapshot(writes, compacts, autojump_clock):
-    """It reads from the snapshot's history. If that is compacted, it repeats a read, and says that a write happened."""
+async def test_a_transaction_is_answered_by_a_replica_that_skips_it_by_installing_a_snapshot(
+    writes, compacts, autojump_clock
+):
+    """The replica reads from the snapshot's history. If that was compacted, it retries a read-only transaction, and
+    reports that a writing one was applied.
+    """
     put = [{"request_put": {"key": b"b"}}] * writes
     finished = trio.Event()
 

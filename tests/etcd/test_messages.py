@@ -1,4 +1,4 @@
-"""Messages in the format of protocol buffers."""
+"""Protocol Buffers encoding of etcd's messages."""
 
 from __future__ import annotations
 
@@ -29,20 +29,19 @@ MESSAGES = [
 
 
 @pytest.mark.parametrize(("message", "data"), MESSAGES)
-def test_a_message_has_the_bytes_of_protocol_buffers(message, data):
-    """It is encoded as other implementations do it, and decoding returns it."""
+def test_messages_round_trip_through_the_standard_protobuf_encoding(message, data):
     assert data == message.SerializeToString()
     assert message == type(message).FromString(data)
 
 
-def test_etcds_python_clients_keep_their_names():
-    """They put etcd's messages into the pool of the whole process. Ours are not there."""
+def test_messages_are_not_registered_in_the_default_descriptor_pool():
+    """Python etcd clients register the same message names in that process-wide pool."""
     assert descriptor_pool.Default() is not KeyValue.DESCRIPTOR.file.pool
     with pytest.raises(KeyError):
         descriptor_pool.Default().FindMessageTypeByName(KeyValue.DESCRIPTOR.full_name)
 
 
 def test_the_last_member_of_a_oneof_wins():
-    """So the operation whose access is checked is the one that runs."""
+    """The operation whose permissions are checked is therefore the one that runs."""
     first, last = RequestOp(request_range=RangeRequest(key=b"a")), RequestOp(request_put=PutRequest(key=b"b"))
     assert last == RequestOp.FromString(first.SerializeToString() + last.SerializeToString())

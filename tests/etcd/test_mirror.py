@@ -1,4 +1,4 @@
-"""``etcdctl make-mirror`` between a cluster and etcd, in both directions: how data moves from one to the other."""
+"""Migrating data between a cluster and etcd with ``etcdctl make-mirror``, in both directions."""
 
 from __future__ import annotations
 
@@ -92,8 +92,8 @@ def mirroring(source, destination):
 @pytest.mark.slow
 @pytest.mark.slow_cases(first=1)
 @pytest.mark.parametrize("direction", ["to etcd", "from etcd"])
-def test_a_mirror_follows_under_load(direction, tmp_path):
-    """Keys that were there before, those that are put and deleted meanwhile, and those that end with a lease."""
+def test_a_mirror_stays_in_sync_under_load(direction, tmp_path):
+    """Covers existing keys, keys that are put and deleted during mirroring, and keys whose lease is revoked."""
 
     async def load(source, destination):
         async with client(source) as connected:
@@ -122,8 +122,8 @@ def test_a_mirror_follows_under_load(direction, tmp_path):
 
 
 @pytest.mark.slow
-def test_an_application_moves_to_etcd(tmp_path):
-    """It leaves its data to a peer that stays. Its locks end with it, in etcd too."""
+def test_an_application_can_migrate_its_data_to_etcd(tmp_path):
+    """It leaves its data with a standalone peer. Its locks are released when it stops, in etcd too."""
     address, bridge_address = (f"{HOST}:{port}" for port in free_ports(2))
     bridge = ["--data-dir", tmp_path / "bridge", "--node-id", "bridge", "--address", bridge_address, "--join", address]
 

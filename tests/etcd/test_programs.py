@@ -1,4 +1,4 @@
-"""Programs that use etcd's JSON API, unchanged: curl, tooz, and Debian's Patroni with PostgreSQL."""
+"""Unmodified programs that use etcd's JSON API: curl, tooz, and Debian's Patroni with PostgreSQL."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ POSTGRES = max(Path("/usr/lib/postgresql").glob("*/bin/postgres"), default=None)
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
 def test_curl_reads_and_writes_with_a_certificate(tmp_path):
-    """By both versions of HTTP. The file of ``replikv run`` names the certificates."""
+    """Uses both HTTP/1.1 and HTTP/2. The certificates are set in the config file of ``replikv run``."""
     authority, ca, own, file = trustme.CA(), tmp_path / "ca.pem", tmp_path / "own.pem", tmp_path / "peer.toml"
     authority.cert_pem.write_to_path(ca)
     authority.issue_cert(HOST).private_key_and_cert_chain_pem.write_to_path(own)
@@ -65,8 +65,8 @@ print(sorted(a.get_members(b"group").get()))
 
 
 @pytest.mark.skipif(importlib.util.find_spec("tooz") is None, reason="tooz is not installed")
-def test_tooz_has_locks_and_groups(tmp_path):
-    """By etcd3gw."""
+def test_tooz_locks_and_groups_work(tmp_path):
+    """The tooz library connects through etcd3gw."""
     with running_peer("--data-dir", tmp_path) as (_, address):
         lines = subprocess.check_output(
             [sys.executable, "-c", TOOZ, address], text=True, env={**os.environ, "no_proxy": "*"}
@@ -125,8 +125,8 @@ class Patroni:
 
 
 @pytest.mark.skipif(not (POSTGRES and shutil.which("patroni")), reason="Patroni or PostgreSQL is not installed")
-def test_patroni_elects_switches_over_and_takes_over(tmp_path):
-    """With a name and a password, for longer than an unused token lasts."""
+def test_patroni_elects_a_primary_switches_over_and_fails_over(tmp_path):
+    """Patroni authenticates with a password, and runs for longer than the TTL of an unused token."""
     file = tmp_path / "peer.toml"
     file.write_text('etcd-token-ttl-s = 15\nusers.patroni = { password = "secret", write = ["/service/"] }\n', "utf-8")
     with contextlib.ExitStack() as stack:

@@ -1,4 +1,4 @@
-"""``replikv run``: a peer in a process of its own, which serves etcd's clients."""
+"""``replikv run``: a standalone peer that serves etcd clients."""
 
 from __future__ import annotations
 
@@ -39,8 +39,10 @@ async def client(address):
 
 
 @pytest.mark.slow
-def test_a_directory_is_enough(tmp_path):
-    """A single peer is ready after its first line, and has its data again after a restart. A file may name it."""
+def test_run_needs_only_a_data_directory(tmp_path):
+    """A single peer is ready once it prints its first line, and keeps its data across a restart. The directory can also
+    be set in a config file.
+    """
     with running_peer("--data-dir", tmp_path / "data") as (node_id, address):
         assert "a" == node_id
         trio.run(put, address, b"myKey", b"this is etcd")
@@ -64,7 +66,6 @@ def test_the_zone_defaults_to_the_environment_variable(tmp_path, monkeypatch, ca
 
 @pytest.mark.slow
 def test_further_peers_join_and_serve_the_same_map(tmp_path):
-    """Each serves the same map."""
     a, b = (f"{HOST}:{port}" for port in free_ports(2))
     with running_peer("--data-dir", tmp_path / "a", "--address", a) as (_, first):
         trio.run(put, first, b"k", b"v")
@@ -77,8 +78,7 @@ def test_further_peers_join_and_serve_the_same_map(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_taken_port_is_named(tmp_path, capsys):
-    """The command ends with 1 and a sentence."""
+def test_a_port_in_use_exits_with_1_and_names_the_address(tmp_path, capsys):
     with running_peer("--data-dir", tmp_path / "a") as (_, address):
         assert 1 == main(["run", "--data-dir", str(tmp_path / "b"), "--etcd", address])
     expected = f"replikv run: the etcd gateway cannot listen on {address}: Address already in use\n"
@@ -96,8 +96,7 @@ def test_a_taken_port_is_named(tmp_path, capsys):
         (["--join", "127.0.0.1:1", "--address", "127.0.0.1:2"], "node_id is missing"),
     ],
 )
-def test_wrong_arguments_are_explained(arguments, expected, tmp_path, capsys):
-    """The command ends with 1 and a sentence."""
+def test_invalid_arguments_exit_with_1_and_an_explanation(arguments, expected, tmp_path, capsys):
     assert 1 == main(["run", "--data-dir", str(tmp_path), *arguments])
     assert expected in capsys.readouterr().err
 
@@ -114,8 +113,7 @@ def test_wrong_arguments_are_explained(arguments, expected, tmp_path, capsys):
         ("data-dir = 'a'\nnode-id = 'a'\naddress = '127.0.0.1:2'\njoin = ['1']", "'1'"),
     ],
 )
-def test_a_wrong_file_is_explained(text, expected, tmp_path, capsys, monkeypatch):
-    """As wrong arguments are."""
+def test_an_invalid_config_file_exits_with_1_and_an_explanation(text, expected, tmp_path, capsys, monkeypatch):
     monkeypatch.chdir(tmp_path)  # the directory "a" is made there
     file = tmp_path / "a.toml"
     file.write_text(text, "utf-8")
@@ -124,8 +122,7 @@ def test_a_wrong_file_is_explained(text, expected, tmp_path, capsys, monkeypatch
 
 
 @pytest.mark.slow
-def test_a_missing_package_is_named(tmp_path):
-    """With the command that installs it."""
+def test_a_missing_dependency_is_reported_with_its_install_command(tmp_path):
     program = "import sys; sys.modules['h2'] = None; from replikv.cli import main; sys.exit(main())"
     command = [sys.executable, "-c", program, "run", "--data-dir", str(tmp_path), "--etcd", ANY]
     done = subprocess.run(command, capture_output=True, text=True, check=False)

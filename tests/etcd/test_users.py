@@ -1,4 +1,4 @@
-"""Names, passwords, tokens, and the prefixes of each user."""
+"""Gateway authentication: user names, passwords, tokens and per-user prefixes."""
 
 from __future__ import annotations
 
@@ -23,16 +23,15 @@ async def log_in(client, name="ann", password="secret"):
     return (await client.call("Auth/Authenticate", rpc.AuthenticateRequest(name=name, password=password))).token
 
 
-async def test_a_wrong_name_or_password_gets_one_error(autojump_clock):
-    """It does not tell which names exist."""
+async def test_an_unknown_user_and_a_wrong_password_get_the_same_error(autojump_clock):
+    """The error does not reveal which users exist."""
     async with Cluster("a") as cluster, connected(cluster, users=USERS) as client:
         for name, password in ("ann", "wrong"), ("ann", ""), ("eve", "secret"), ("", ""):
             with pytest.raises(GrpcError, match="etcdserver: authentication failed, invalid user ID or password"):
                 await log_in(client, name, password)
 
 
-async def test_without_a_token_clients_only_find_the_members(autojump_clock):
-    """Every other method is refused."""
+async def test_only_login_status_health_and_member_list_work_without_a_token(autojump_clock):
     async with Cluster("a") as cluster, connected(cluster, users=USERS) as client:
         reached = set()
         for service, methods in services_of(client.backend).items():
@@ -49,8 +48,10 @@ async def test_without_a_token_clients_only_find_the_members(autojump_clock):
         assert {"Authenticate", "AuthStatus", "Check", "MemberList", "Status"} == reached
 
 
-async def test_a_token_holds_at_every_gateway_until_it_expires(autojump_clock, monkeypatch):
-    """Not with another password, name or time. Each use renews it. Watches and keep-alives go on after its end."""
+async def test_a_token_is_valid_at_every_gateway_until_it_expires(autojump_clock, monkeypatch):
+    """It is invalid if the password differs or the token is altered. Each use renews it. Watches and keep-alives
+    continue after it expires.
+    """
 
     async def read(client, token):
         return await client.call("KV/Range", rpc.RangeRequest(key=b"r"), token=token)
@@ -119,8 +120,8 @@ DENIED = [
 ]
 
 
-async def test_a_user_reaches_its_prefixes_only(autojump_clock):
-    """By no method, branch or lease does it read or change another key."""
+async def test_a_user_can_access_only_the_permitted_prefixes(autojump_clock):
+    """No method, transaction branch or lease lets the user read or change any other key."""
     async with Cluster("a") as cluster, connected(cluster, users=USERS) as client:
         await cluster.store.put("x", "other", lease=await cluster.store.grant_lease(60, id=7))
         token = await log_in(client)
@@ -139,8 +140,7 @@ async def test_a_user_reaches_its_prefixes_only(autojump_clock):
     [{}, ["ann"], {"ann": "secret"}, {"": USERS["ann"]}, {"ann": {"write": [""]}}]
     + [{"ann": {"password": "secret", **fields}} for fields in ({"write": "a/"}, {"read": [1]}, {"writes": []})],
 )
-def test_wrong_users_are_explained(users):
-    """None of them opens the gateway, and the error has no password."""
+def test_invalid_user_definitions_are_rejected_without_revealing_the_password(users):
     with pytest.raises(ConfigurationError, match="user") as raised:
         EtcdGateway(Cluster("a"), users=users)
     assert "secret" not in str(raised.value)

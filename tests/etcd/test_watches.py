@@ -1,4 +1,4 @@
-"""Streams of watches: ids, progress, filters, fragments, compaction."""
+"""Watch streams: IDs, progress notifications, filters, fragments and compaction."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ def short(response):
 
 
 async def test_many_watches_share_a_stream():
-    """Ids count from 0, or are the client's own; each has its events, and ends alone."""
+    """IDs count up from 0 unless the client chooses them. Each watch gets its own events, and can be cancelled
+    separately.
+    """
     async with Cluster("a") as cluster, connected(cluster) as client:
         stream = await client.watch()
         created = [await stream.create(key, watch_id=watch_id) for key, watch_id in ((b"a", 0), (b"b", 7), (b"c", 0))]
@@ -47,8 +49,7 @@ async def test_many_watches_share_a_stream():
         assert {0, 1} == {(await stream.receive()).watch_id for _ in range(2)}
 
 
-async def test_a_client_that_sends_no_more_still_receives():
-    """It has closed its side of the stream."""
+async def test_a_client_that_half_closes_its_stream_still_receives_events():
     async with Cluster("a") as cluster, connected(cluster) as client:
         stream = await client.watch()
         await stream.create(b"a")
@@ -57,8 +58,8 @@ async def test_a_client_that_sends_no_more_still_receives():
         assert [(EventType.PUT, b"a", b"1")] == short(await stream.receive())
 
 
-async def test_nothing_is_missed_from_the_header_of_a_range_on():
-    """Resolvers read a prefix, and watch it from the next revision on."""
+async def test_a_watch_started_after_a_ranges_revision_misses_nothing():
+    """Resolvers read a prefix and then watch it from the next revision."""
     async with Cluster("a") as cluster, connected(cluster) as client:
         await cluster.store.put("a", "1")
         revision = (await client.get(**ALL, serializable=True)).header.revision
@@ -69,8 +70,8 @@ async def test_nothing_is_missed_from_the_header_of_a_range_on():
         assert ([(EventType.PUT, b"a", b"2")], revision + 1) == (short(response), response.header.revision)
 
 
-async def test_events_have_the_entry_and_the_one_before():
-    """With versions, revisions and leases; a delete has the key and its revision only."""
+async def test_events_include_the_current_and_the_previous_entry():
+    """Entries include versions, revisions and leases. A delete event has only the key and its revision."""
     async with Cluster("a") as cluster, connected(cluster) as client:
         stream = await client.watch()
         await stream.create(b"a", prev_kv=True)
@@ -111,7 +112,7 @@ async def test_filters_leave_out_puts_or_deletes():
 
 
 async def test_all_events_of_a_revision_come_together():
-    """In one response; or in fragments, for a client that accepts them."""
+    """They arrive in one response, or in fragments if the client accepts them."""
     async with Cluster("a") as cluster, connected(cluster) as client:
         stream = await client.watch()
         for fragment in False, True:
@@ -130,8 +131,8 @@ async def test_all_events_of_a_revision_come_together():
         assert [(1, True), (1, False)] == [(len(response.events), response.fragment) for response in parts]
 
 
-async def test_progress_comes_behind_all_events(autojump_clock):
-    """On request, for all watches of the stream at once: a client may go on from its revision."""
+async def test_a_requested_progress_notification_follows_all_earlier_events(autojump_clock):
+    """It applies to every watch on the stream, so the client can resume from its revision."""
     async with Cluster("a") as cluster, connected(cluster) as client:
         stream = await client.watch()
         await stream.request_progress()
@@ -149,7 +150,7 @@ async def test_progress_comes_behind_all_events(autojump_clock):
 
 
 async def test_progress_is_sent_to_watches_with_progress_notify(autojump_clock):
-    """While other keys are changed, now and then."""
+    """They are sent periodically while other keys change."""
     async with Cluster("a") as cluster, connected(cluster) as client:
         stream = await client.watch()
         await stream.create(b"a", progress_notify=True)
@@ -159,8 +160,8 @@ async def test_progress_is_sent_to_watches_with_progress_notify(autojump_clock):
         assert (0, []) == (response.watch_id, list(response.events))
 
 
-async def test_a_watch_of_the_future_is_silent_until_then(autojump_clock):
-    """The revision may be that of another member, or a guess."""
+async def test_a_watch_from_a_future_revision_is_silent_until_that_revision(autojump_clock):
+    """The client may have got the revision from another member, or guessed it."""
     async with Cluster("a") as cluster, connected(cluster) as client:
         revision = await cluster.store.put("a", "0")
         stream = await client.watch()
@@ -170,8 +171,8 @@ async def test_a_watch_of_the_future_is_silent_until_then(autojump_clock):
         assert [(EventType.PUT, b"a", b"3")] == short(await stream.receive())
 
 
-async def test_a_watch_of_a_compacted_revision_ends():
-    """The response has the first revision that can be watched. The other watches go on."""
+async def test_a_watch_from_a_compacted_revision_is_cancelled():
+    """The response gives the first revision that can be watched, and the stream remains usable."""
     async with Cluster("a") as cluster, connected(cluster) as client:
         for value in "1234":
             await cluster.store.put("a", value)
@@ -187,7 +188,7 @@ async def test_a_watch_of_a_compacted_revision_ends():
 
 @pytest.mark.slow
 async def test_a_slow_client_misses_nothing(autojump_clock):
-    """What does not fit into buffers is read from the history."""
+    """Events that overflow the buffers are read from the history."""
     async with Cluster("a") as cluster, connected(cluster) as client:
         stream = await client.watch()
         await stream.create(b"a")
@@ -203,8 +204,8 @@ async def test_a_slow_client_misses_nothing(autojump_clock):
         assert list(range(5000)) == numbers
 
 
-async def test_a_stream_that_requires_a_leader_ends_without_one(autojump_clock):
-    """Others go on waiting: the member may come back to the others."""
+async def test_a_stream_that_requires_a_leader_fails_without_one(autojump_clock):
+    """Other streams keep waiting, because the partition may heal."""
     async with running() as peers:
         await peers.leader()
         async with connected(peers["a"]) as client:
@@ -223,7 +224,9 @@ async def test_a_stream_that_requires_a_leader_ends_without_one(autojump_clock):
 
 @pytest.mark.portable
 async def test_watches_of_the_same_keys_share_their_events(autojump_clock):
-    """One watch of the map serves them, also those that began in the past. It ends with the last of them."""
+    """One watch on the map serves them all, including those that started at a past revision. It is closed with the last
+    of them.
+    """
     async with Cluster("a") as cluster, connected(cluster) as client:
         streams = []
         for number in range(300):
@@ -242,8 +245,8 @@ async def test_watches_of_the_same_keys_share_their_events(autojump_clock):
         assert 0 == cluster.metrics().watches
 
 
-async def test_events_that_have_gathered_are_one_response():
-    """Its header has the revision of the last one."""
+async def test_a_backlog_of_events_is_sent_in_one_response():
+    """The header has the revision of the last event."""
     async with Cluster("a") as cluster, connected(cluster) as client:
         revisions = [await cluster.store.put("a", "") for _ in range(50)]
         stream = await client.watch()
@@ -253,7 +256,9 @@ async def test_events_that_have_gathered_are_one_response():
 
 
 async def test_a_client_that_does_not_read_delays_no_other_watch(autojump_clock):
-    """Little waits for it: when the history is compacted meanwhile, its watch ends without a gap."""
+    """Only a few events are buffered for it. If the history is compacted meanwhile, its watch is cancelled rather than
+    skipping events.
+    """
     async with (
         Cluster("a") as cluster,
         connected(cluster) as client,
@@ -276,15 +281,14 @@ async def test_a_client_that_does_not_read_delays_no_other_watch(autojump_clock)
         assert (list(range(1, len(versions) + 1)), revision + 1) == (versions, response.compact_revision)
 
 
-async def test_shared_watches_are_limited_too():
-    """By watches_max."""
+async def test_shared_watches_count_towards_watches_max():
     async with Cluster("a", settings=Settings(watches_max=3)) as cluster, connected(cluster) as client:
         stream = await client.watch()
         assert [False, False, False, True] == [(await stream.create(b"a")).canceled for _ in range(4)]
 
 
-async def test_watches_end_when_the_cluster_closes(autojump_clock):
-    """With the error after which clients try another gateway."""
+async def test_watches_fail_when_the_cluster_shuts_down(autojump_clock):
+    """The error is the one that makes clients try another gateway."""
     cluster = Cluster("a")
     async with trio.open_nursery() as nursery:
         await nursery.start(cluster.run)

@@ -71,7 +71,7 @@ class Struct(msgspec.Struct):
 
 
 @pytest.mark.parametrize("kind", [Shop, Plain, Attrs, Struct])
-async def test_an_assignment_is_reported_until_the_advice_is_followed(cluster, kind, caplog):
+async def test_an_assignment_is_reported_until_the_value_is_put_in_the_map(cluster, kind, caplog):
     settings, other = cluster.bind("s/", kind()), cluster.bind("s/", kind())
     settings.maintenance = True
     (finding,) = cluster.doctor()
@@ -108,7 +108,7 @@ async def test_a_nested_field_is_reported_exactly_while_it_differs(cluster, kind
         assert ([host] if differs else []) == reported(cluster)
 
 
-async def test_a_replaced_nested_object_is_reported_by_what_differs(cluster):
+async def test_a_replaced_nested_object_is_reported_by_the_fields_that_differ(cluster):
     settings = cluster.bind("s/", Shop())
     settings.mail, settings.fallback = Mail(port=587), Mail()
     assert ["s/mail/port", "s/fallback"] == reported(cluster)
@@ -209,7 +209,7 @@ def test_an_update_during_the_check_is_not_reported():
 
 
 @pytest.mark.posix("uses control sockets")
-def test_the_cli_reports_the_process_that_it_asks(tmp_path, capsys, monkeypatch):
+def test_the_cli_doctor_reports_assignments_in_worker_processes(tmp_path, capsys, monkeypatch):
     monkeypatch.setenv("REPLIKV_DATA_DIR", str(tmp_path))
     first, second = (blocking.Cluster.from_env() for _ in range(2))
     with first, second:

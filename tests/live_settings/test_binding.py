@@ -1,4 +1,4 @@
-"""Bound settings in a cluster: when they change, and that a wrong value never takes effect."""
+"""Bound settings in a cluster: when the object is updated, and that an invalid value never takes effect."""
 
 import asyncio
 import dataclasses
@@ -53,8 +53,8 @@ WRITES = {
 
 
 @pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
-async def test_every_call_that_writes_is_checked(write, autojump_clock):
-    """Nothing of a refused call is written. After an accepted one, the object has the value."""
+async def test_every_kind_of_write_is_validated(write, autojump_clock):
+    """A rejected call writes nothing. When an accepted call returns, the object already has the new value."""
     cluster = Cluster("a")
     settings = cluster.bind("s/", Shop())
     async with cluster:
@@ -65,8 +65,10 @@ async def test_every_call_that_writes_is_checked(write, autojump_clock):
         assert 15 == settings.discount
 
 
-async def test_a_write_is_checked_with_what_is_stored(autojump_clock):
-    """The sum of an increment counts, and so do the deletions of a transaction. A deletion alone is never refused."""
+async def test_a_write_is_validated_together_with_the_stored_values(autojump_clock):
+    """Validation sees the result of an increment and the deletions in a transaction. A deletion on its own never
+    raises.
+    """
     async with Cluster("a") as cluster:
         settings, store = cluster.bind("s/", Shop()), cluster.store
         await store.update({"s/discount": 90, "s/high": 9, "s/low": 5})
@@ -84,8 +86,10 @@ async def test_a_write_is_checked_with_what_is_stored(autojump_clock):
         assert (1, 2, []) == (settings.low, settings.high, cluster.doctor())
 
 
-async def test_the_last_right_value_stays(autojump_clock, caplog):
-    """Wrong values of a process without the class are reported. A process that binds later has the same values."""
+async def test_a_field_keeps_its_last_valid_value(autojump_clock, caplog):
+    """Invalid values written by a process without the class are reported. A process that binds later gets the same
+    values.
+    """
     async with running() as peers:
         early, store = peers["b"].bind("s/", Shop()), peers["a"].store
         await store.put("s/discount", 15)
@@ -105,8 +109,10 @@ async def test_the_last_right_value_stays(autojump_clock, caplog):
         assert (Shop(), []) == (early, peers["b"].doctor())
 
 
-async def test_the_last_right_value_outlasts_the_history(autojump_clock):
-    """Its copy stays although another release accepts the stored value, and goes when the key is right again."""
+async def test_the_last_valid_value_survives_compaction(autojump_clock):
+    """Its saved copy is kept even if another release accepts the stored value, and is deleted once the key is valid
+    again.
+    """
 
     class Newer(Shop):
         discount: int = 0
@@ -128,9 +134,7 @@ async def test_the_last_right_value_outlasts_the_history(autojump_clock):
         assert ["s/discount"] == [key for key in store if not key.startswith(HISTORY_PREFIX)]
 
 
-async def test_a_validator_that_exits_only_refuses_the_value(autojump_clock):
-    """It refuses the value."""
-
+async def test_system_exit_in_a_validator_only_rejects_the_value(autojump_clock):
     @dataclasses.dataclass
     class Strict:
         x: int = 0
@@ -146,8 +150,8 @@ async def test_a_validator_that_exits_only_refuses_the_value(autojump_clock):
         assert "s/x: SystemExit: no x" in peers["b"].doctor()[0]
 
 
-async def test_a_start_needs_no_leader(autojump_clock, tmp_path):
-    """The block begins with the last right value on the disk."""
+async def test_settings_are_loaded_at_startup_without_a_leader(autojump_clock, tmp_path):
+    """The object starts with the last valid value on disk."""
     async with running(disks=tmp_path) as peers:
         await peers["a"].store.put("s/discount", 15)
         await peers["a"].store.put("s/discount", 95)
@@ -159,8 +163,8 @@ async def test_a_start_needs_no_leader(autojump_clock, tmp_path):
             assert (15, None) == (settings.discount, alone.status().leader)
 
 
-async def test_a_snapshot_changes_the_object(autojump_clock):
-    """A peer that has missed puts and deletions, and their history, has the newest values."""
+async def test_installing_a_snapshot_updates_the_bound_object(autojump_clock):
+    """The peer missed puts and deletions whose history has been compacted, and still ends up with the latest values."""
     async with running(snapshot_log_entries=10, trailing_entries=1) as peers:
         leader, (behind, _) = await peers.leader(), await peers.followers()
         settings = behind.bind("s/", Shop())
@@ -178,9 +182,7 @@ async def test_a_snapshot_changes_the_object(autojump_clock):
         assert Shop(discount=49) == settings
 
 
-def test_puts_and_callbacks_see_the_new_object_on_asyncio():
-    """Neither comes before the change of the object."""
-
+def test_the_object_is_updated_before_put_returns_or_callbacks_run_on_asyncio():
     async def run():
         cluster, seen = aio.Cluster("a"), asyncio.Queue()
         settings = cluster.bind("s/", Shop())
@@ -194,8 +196,8 @@ def test_puts_and_callbacks_see_the_new_object_on_asyncio():
     asyncio.run(run())
 
 
-def test_settings_and_jobs_outlast_a_run_of_the_cluster(tmp_path):
-    """Each start of the same object follows its new replica, and runs the jobs."""
+def test_settings_and_jobs_survive_a_restart_of_the_cluster_object(tmp_path):
+    """After each start, the bound object follows the new replica and the jobs run again."""
     cluster, seen = blocking.Cluster("a", data_dir=tmp_path), queue.Queue()
     settings = cluster.bind("s/", Shop())
     Schedule(cluster).every(seconds=0.05)(lambda: seen.put(settings.discount))
@@ -210,8 +212,10 @@ def test_settings_and_jobs_outlast_a_run_of_the_cluster(tmp_path):
 
 
 @pytest.mark.portable
-def test_the_peer_of_the_machine_knows_the_class_of_its_worker(tmp_path):
-    """With ``workers=True`` it serves the shell: it checks and hides, and runs no job."""
+def test_the_host_peer_uses_the_settings_class_that_its_worker_has_bound(tmp_path):
+    """With ``workers=True``, the host's peer serves the CLI. It validates writes and hides secrets, but runs
+    no jobs.
+    """
     transport, ran = blocking.MemoryTransport(blocking.MemoryNetwork()), threading.Event()
     cluster = blocking.Cluster("a", address="a:1", data_dir=tmp_path, workers=True, transport=transport)
     Schedule(cluster, ttl_s=60).every(hours=1)(ran.set)
@@ -237,15 +241,15 @@ def shop(tmp_path, monkeypatch):
         yield cluster.bind("s/", Shop())
 
 
-def test_the_shell_reports_an_invalid_value(shop, capfd):
-    """The running process knows the class."""
+def test_the_cli_reports_an_invalid_value(shop, capfd):
+    """The running process validates the write against its bound class."""
     assert [0, 1, 1] == [main(["put", *words.split()]) for words in ("s/discount 15", "s/discount 95", "s/mail/hots x")]
     expected = ["s/discount: at most 90", "s/mail/hots: Shop has no such field; the closest match is s/mail/host"]
     assert (expected, 15) == (capfd.readouterr().err.splitlines(), shop.discount)
 
 
 def test_an_env_file_is_imported_whole_or_not_at_all(shop, tmp_path, capfd):
-    """Variables become the keys of their fields. A dry run checks, too, and shows no secret."""
+    """Each variable is written to the key of its field. A dry run also validates, and shows no secrets."""
     file = tmp_path / "shop.env"
     words = ["import", str(file), "--prefix", "s/", "--data-dir", str(tmp_path / "a")]
     file.write_text("DISCOUNT=95\nHIGH=7\n")
@@ -257,8 +261,8 @@ def test_an_env_file_is_imported_whole_or_not_at_all(shop, tmp_path, capfd):
     assert "hunter2" not in capfd.readouterr().out
 
 
-def test_no_call_of_the_shell_or_the_page_shows_a_secret(shop, tmp_path):
-    """Neither does the message of a validator. What is shown instead cannot be put back by mistake."""
+def test_no_cli_or_dashboard_call_reveals_a_secret(shop, tmp_path):
+    """Validator messages do not reveal it either, and its placeholder cannot be written back by mistake."""
     key = "s/mail/password"
     with ControlClient(socket_of(tmp_path / "a")) as peer:
         peer.call(
@@ -277,7 +281,7 @@ def test_no_call_of_the_shell_or_the_page_shows_a_secret(shop, tmp_path):
 
 
 async def test_the_log_shows_no_secret(autojump_clock, caplog):
-    """A wrong secret that is stored already is reported by its key."""
+    """An invalid secret that is already stored is reported by its key only."""
     async with Cluster("a") as cluster:
         await cluster.store.put("s/mail/password", "hunter 2")
         cluster.bind("s/", Shop())

@@ -1,4 +1,4 @@
-"""Each kind of settings class is bound, and converts and checks by its own rules."""
+"""Each kind of settings class can be bound, and converts and validates values by its own rules."""
 
 import dataclasses
 import datetime
@@ -93,7 +93,9 @@ CONVERSIONS = [
 
 
 async def test_values_are_converted_or_refused(cluster, define):
-    """Text becomes the type of the field, a wrong value changes nothing, and a deletion gives the first value back."""
+    """Text is converted to the field's type, an invalid value changes nothing, and a deletion restores the initial
+    value.
+    """
     for number, (kind, default, stored, expected, wrong) in enumerate(CONVERSIONS):
         settings, key = cluster.bind(f"{number}/", define(x=(kind, default))()), f"{number}/x"
         await cluster.store.put(key, stored)
@@ -110,7 +112,7 @@ def ordered(self):
 
 
 async def test_fields_are_checked_together(cluster, define):
-    """An update may make a step that neither of its puts could make first."""
+    """One update can change several fields, even if one of its values would be invalid on its own."""
     settings = cluster.bind("s/", define(ordered, low=(int, 1), high=(int, 2))())
     with pytest.raises(SchemaError, match=r"^s/low: low is above high$"):
         await cluster.store.put("s/low", 5)
@@ -118,8 +120,10 @@ async def test_fields_are_checked_together(cluster, define):
     assert (5, 6) == (settings.low, settings.high)
 
 
-async def test_nested_objects_are_deeper_keys(cluster, define):
-    """Also those that are None at first. A dict sets several fields, a deeper key wins, and no default changes."""
+async def test_nested_fields_map_to_nested_keys(cluster, define):
+    """This includes objects that are initially None. A dict sets several fields, a deeper key takes precedence, and the
+    class's defaults are not modified.
+    """
     inner = define(host=(str, "here"), port=(int, 1))
     outer = define(db=(inner, inner(host="given")), cache=(inner | None, None))
     settings = cluster.bind("s/", outer())
@@ -133,7 +137,7 @@ async def test_nested_objects_are_deeper_keys(cluster, define):
 
 
 async def test_no_thread_sees_half_of_an_update(cluster, define):
-    """The object is whole before each instruction of Python, which is where another thread may get its turn."""
+    """The object is consistent before every bytecode instruction, which is where a thread switch can happen."""
     settings, seen, former = cluster.bind("s/", define(a=(int, 0), b=(int, 0))()), set(), sys.gettrace()
 
     def look(frame, event, argument):
@@ -151,7 +155,9 @@ async def test_no_thread_sees_half_of_an_update(cluster, define):
 
 
 async def test_the_map_wins_over_the_environment(cluster, monkeypatch):
-    """The key has the name of the field, not its alias. The environment is read once, by the application."""
+    """The key is named after the field, not its alias. The environment is read only once, when the application creates
+    the object.
+    """
 
     class Shop(BaseSettings):
         discount: int = Field(0, ge=0, le=90, alias="SHOP_OFF")
@@ -169,7 +175,7 @@ async def test_the_map_wins_over_the_environment(cluster, monkeypatch):
 
 
 async def test_a_value_is_converted_once(cluster):
-    """Conversions that cannot be repeated leave the other fields as they are."""
+    """Changing one field does not convert the others again, which matters for conversions that are not idempotent."""
 
     class Model(BaseModel):
         hosts: Annotated[list[str], pydantic.BeforeValidator(lambda text: text.split(","))]
@@ -189,8 +195,8 @@ async def test_a_value_is_converted_once(cluster):
     assert [(["c", "d"], 2000)] * 2 == [(each.hosts, each.ms) for each in bound]
 
 
-async def test_the_validator_of_another_field_is_asked(cluster):
-    """A validator that looks at earlier fields runs when these change, also in a model that contains itself."""
+async def test_changing_a_field_runs_the_validators_that_depend_on_it(cluster):
+    """This also works in a recursive model."""
 
     class Range(BaseModel):
         low: int = 1
@@ -211,8 +217,8 @@ async def test_the_validator_of_another_field_is_asked(cluster):
     assert Range(low=2, inner=Range(high=7)) == settings
 
 
-async def test_limits_of_attrs_and_msgspec_hold(cluster):
-    """The message is that of the library."""
+async def test_attrs_and_msgspec_bounds_are_enforced(cluster):
+    """The error carries the library's own message."""
 
     @attrs.define
     class Attrs:
@@ -228,7 +234,7 @@ async def test_limits_of_attrs_and_msgspec_hold(cluster):
 
 
 async def test_computed_attributes_follow_changes(cluster):
-    """Cached properties and computed private attributes follow. What the application has set stays."""
+    """Cached properties and derived private attributes are recomputed. Attributes that the application set are kept."""
 
     class Shop(BaseModel):
         x: int = 1
@@ -250,7 +256,9 @@ async def test_computed_attributes_follow_changes(cluster):
 
 
 def test_an_invalid_binding_fails_at_once(define):
-    """A class in place of its object, a dict, a prefix without a separator, and a second prefix."""
+    """``bind`` rejects a class instead of an instance, a dict, a prefix without a separator, and a second prefix for
+    one object.
+    """
     cluster, kind = Cluster("a"), define(x=(int, 0))
     bound = cluster.bind("s/", kind())
     for prefix, settings, words in (
@@ -263,8 +271,8 @@ def test_an_invalid_binding_fails_at_once(define):
             cluster.bind(prefix, settings)
 
 
-async def test_a_dataclass_of_pydantic_may_have_aliases(cluster):
-    """Its ``__init__`` ignores the name of such a field, and would take the default."""
+async def test_a_pydantic_dataclass_may_have_aliases(cluster):
+    """Its ``__init__`` ignores an aliased field that is passed by name, and would use the default instead."""
 
     @pydantic.dataclasses.dataclass
     class Shop:
@@ -277,8 +285,8 @@ async def test_a_dataclass_of_pydantic_may_have_aliases(cluster):
     assert 15 == shop.discount
 
 
-async def test_a_field_that_is_converted_once_is_still_compared(cluster):
-    """Its validator refuses the change of another field. A field that is always derived follows."""
+async def test_a_field_that_is_converted_only_once_still_validates_other_fields(cluster):
+    """Its validator can reject a change to another field. A field that is always derived is recomputed."""
 
     class Site(BaseModel):
         debug: bool = False
@@ -304,8 +312,8 @@ async def test_a_field_that_is_converted_once_is_still_compared(cluster):
     assert (True, "//b") == (site.debug, site.url)
 
 
-async def test_a_field_of_attrs_without_a_type_has_that_of_its_value(cluster):
-    """As text, "false" would be true."""
+async def test_an_untyped_attrs_field_takes_the_type_of_its_initial_value(cluster):
+    """Left as a string, "false" would be truthy."""
     settings = cluster.bind("s/", attrs.make_class("Shop", ["open", "count", "wait", "free"])(True, 1, 1, None))
     await cluster.store.update({"s/open": "false", "s/count": "5", "s/wait": "0.5", "s/free": "5"})
     with pytest.raises(SchemaError, match="true or false"):
@@ -313,8 +321,8 @@ async def test_a_field_of_attrs_without_a_type_has_that_of_its_value(cluster):
     assert (False, 5, 0.5, "5") == attrs.astuple(settings)
 
 
-def test_the_shell_puts_json_into_a_field_of_text(tmp_path):
-    """The text is kept as it was typed. A field of another type still refuses it."""
+def test_the_cli_stores_json_verbatim_in_a_str_field(tmp_path):
+    """An int field still rejects the same input."""
     with blocking.Cluster("a", data_dir=tmp_path) as cluster:
         shop = cluster.bind("s/", pydantic.create_model("Shop", text=(str, ""), number=(int, 0))())
         for word in ('{"a":1.10}', "null"):
@@ -322,8 +330,8 @@ def test_the_shell_puts_json_into_a_field_of_text(tmp_path):
             assert word == shop.text
 
 
-async def test_a_dict_chooses_another_class_of_a_union(cluster):
-    """Also with fields that the first class lacks."""
+async def test_a_dict_can_select_a_different_class_of_a_union(cluster):
+    """The dict may have fields that the current class lacks."""
     cat = pydantic.create_model("Cat", kind=(Literal["cat"], "cat"))
     dog = pydantic.create_model("Dog", kind=(Literal["dog"], "dog"), tag=(str, ""))
     home = cluster.bind("s/", pydantic.create_model("Home", pet=(cat | dog, cat()))())
@@ -331,8 +339,8 @@ async def test_a_dict_chooses_another_class_of_a_union(cluster):
     assert dog(tag="Rex") == home.pet
 
 
-async def test_a_short_secret_hides_only_reasons_that_quote_it(cluster):
-    """The 0 in 90 is no quote."""
+async def test_a_short_secret_hides_only_the_error_messages_that_quote_it(cluster):
+    """The secret is "0", and "at most 90" does not count as quoting it."""
 
     def refuse(pin):
         raise ValueError(f"pin{pin} is wrong")

@@ -1,4 +1,4 @@
-"""What a change costs beside a large field, and that the shared values behind that cannot be corrupted."""
+"""The cost of a change next to a large field, and that the values shared to keep it low cannot be corrupted."""
 
 import dataclasses
 import json
@@ -92,8 +92,8 @@ async def test_changing_a_flag_does_not_touch_a_large_field(autojump_clock, kind
     assert costs[1].total() < costs[0].total() + 1000
 
 
-async def test_only_the_writer_composes_a_record(autojump_clock):
-    """The other peers find it in the same entry, and analyse no type for a scalar."""
+async def test_only_the_writer_composes_a_history_record(autojump_clock):
+    """The other peers find the record in the same log entry, and no type is analysed for a scalar value."""
     async with running() as peers:
         for cluster in peers.all:
             cluster.bind("s/", Data())
@@ -104,7 +104,7 @@ async def test_only_the_writer_composes_a_record(autojump_clock):
 
 
 async def test_a_change_decodes_no_other_field(autojump_clock):
-    """The rest of the work for each of them is a few lookups."""
+    """Each other field costs only a few lookups."""
     costs = []
     for count in 20, 200:
         async with Cluster("a") as cluster:
@@ -165,7 +165,9 @@ async def test_a_rejected_table_is_searched_for_credentials_once(autojump_clock)
 
 
 async def test_only_the_latest_invalid_value_is_tried_again(autojump_clock):
-    """An earlier one must not take effect later, because a process that starts would not arrive at it."""
+    """An earlier invalid value must not take effect later, because a newly started process would reach a different
+    result.
+    """
     async with Cluster("a") as cluster:
         for size in 1, *range(10, 30):
             await cluster.store.put("s/size", size)
@@ -236,7 +238,7 @@ async def test_a_credential_that_was_removed_from_a_table_stays_hidden(autojump_
 
 
 async def test_a_large_value_is_masked_outside_the_event_loop():
-    """Calls in other threads are not counted."""
+    """``counting_calls`` counts only the calls made in the event loop's thread."""
     async with Cluster("a") as cluster:
         cluster.bind("s/", Model())
         await cluster.store.put("s/table", rows(600) | {"last": {"token": "hunter2"}})

@@ -203,7 +203,7 @@ async def test_asterisks_in_an_edited_value_keep_the_credential(cluster, peer):
 
 
 async def test_a_listing_examines_the_secrets_only_once(cluster, peer):
-    """So its cost does not grow with the number of changes."""
+    """Its cost therefore does not grow with the number of changes."""
     calls = []
 
     class Counted(SecretStr):
@@ -226,7 +226,7 @@ async def test_a_listing_examines_the_secrets_only_once(cluster, peer):
     assert 0 < counts[0] == counts[-1] < len(texts)
 
 
-def test_the_prefilter_passes_every_name_of_a_credential():
+def test_the_prefilter_matches_every_credential_name():
     """The names are built from the pattern itself, so a word that is added to it is covered too."""
     words = re.findall("[a-z]+", _CREDENTIAL.pattern)
     parts = {"", *words, *(word[:-1] for word in words)}

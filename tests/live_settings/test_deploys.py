@@ -213,7 +213,7 @@ async def test_a_class_that_fails_while_it_is_examined_does_not_stop_the_peer(au
         assert (1, 1) == (len(settings.x), settings.other)
 
 
-async def test_a_table_is_validated_twice_more_however_many_columns_it_ignores(autojump_clock):
+async def test_finding_ignored_columns_costs_two_extra_validations_however_many_there_are(autojump_clock):
     calls, counts = [], []
     async with running("a") as peers:
         cluster = await peers.leader()
@@ -344,7 +344,7 @@ async def test_a_url_whose_field_was_renamed_stays_a_credential(autojump_clock):
         '{"db":"pg://u:p@h","api":"hunter2"}',
     ],
 )
-async def test_a_former_secret_stays_hidden_if_it_has_more_than_a_url(autojump_clock, value):
+async def test_a_former_secret_stays_hidden_if_it_contains_more_than_a_url(autojump_clock, value):
     async with running("ab") as peers:
         before, after = peers.all
         await peers.leader()

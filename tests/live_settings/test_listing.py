@@ -1,4 +1,4 @@
-"""What the control socket says about each setting, and how it reads what a person types."""
+"""How the control socket describes each setting, and how it parses the text that a user types."""
 
 import dataclasses
 import datetime
@@ -94,8 +94,8 @@ TYPED = [
 
 
 @pytest.mark.parametrize(("annotation", "default", "name", "kind", "text", "shown"), TYPED)
-async def test_typed_text_is_read_according_to_the_field(cluster, annotation, default, name, kind, text, shown):
-    """The value that is shown can be saved again."""
+async def test_user_input_is_parsed_according_to_the_field_type(cluster, annotation, default, name, kind, text, shown):
+    """The displayed value can be saved again."""
     cluster.bind("s/", pydantic.create_model("Shop", x=(annotation, default))())
     for change in ({"text": text}, {"value": shown}):
         assert "revision" in await Operations(cluster, None).change_settings({"s/x": change})

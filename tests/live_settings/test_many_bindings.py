@@ -19,7 +19,7 @@ class Tenant:
 
 
 @pytest.mark.portable
-async def test_a_bind_or_a_write_calls_nothing_for_the_other_objects(autojump_clock):
+async def test_the_cost_of_a_bind_or_write_does_not_grow_with_the_number_of_bindings(autojump_clock):
     """This holds below another bound prefix, and with a callback for each object and one for all of them."""
 
     async def add(number):

@@ -32,8 +32,10 @@ def client_of():
     api.clear_providers()
 
 
-def test_flags_are_keys(client_of):
-    """Text is read as JSON for other types. Without a value of the type, the default comes with the reason."""
+def test_flags_are_read_from_keys_in_the_map(client_of):
+    """For non-string flags, text is parsed as JSON. If there is no value of the right type, the default is returned
+    with an error code.
+    """
     cluster = blocking.Cluster("a")
     client = client_of(cluster)
     with cluster:
@@ -52,7 +54,7 @@ def test_flags_are_keys(client_of):
     [(Cluster, trio.run, trio.to_thread.run_sync), (aio.Cluster, lambda main: asyncio.run(main()), asyncio.to_thread)],
     ids=["trio", "asyncio"],
 )
-def test_each_revision_is_an_event(client_of, kind, run, in_thread):
+def test_each_revision_emits_a_configuration_changed_event(client_of, kind, run, in_thread):
     """The event names the flags that were put or deleted."""
     cluster, events = kind("a"), queue.Queue()
     client = client_of(cluster)
@@ -120,7 +122,7 @@ def test_an_initialization_that_was_overtaken_by_shutdown_opens_no_watch(client_
         assert 0 == cluster.metrics().watches
 
 
-def test_a_failed_peer_is_an_error(client_of):
+def test_a_failed_peer_sets_the_provider_status_to_error(client_of):
     cluster = Cluster("a")
 
     async def main():

@@ -203,14 +203,14 @@ class Dog(BaseModel, extra="allow"):
         (list[Mail], [], [Mail(server="mx")]),
     ],
 )
-async def test_pydantic_types(cluster, kind, first, second):
+async def test_pydantic_field_types_round_trip(cluster, kind, first, second):
     model = pydantic.create_model("Record", field=(kind, ...))
     live = cluster.bind("s/", model(field=first))
     await cluster.store.put("s/field", model(field=second).field)
     assert model(field=second) == live
 
 
-async def test_tagged_and_renamed_structs(cluster):
+async def test_tagged_and_renamed_structs_round_trip(cluster):
     get, post = (msgspec.defstruct(name, [("max_age", timedelta)], tag=True, rename="camel") for name in ("G", "P"))
     live = cluster.bind("s/", msgspec.defstruct("Routes", [("routes", list[get | post], [])])())
     await cluster.store.put("s/routes", [post(HOUR), get(HOUR)])
@@ -230,7 +230,7 @@ async def test_a_converter_may_normalize_a_value_but_not_misread_it(cluster):
     assert Converting("b.log") == live
 
 
-async def test_other_values_and_keys_are_refused(cluster, store):
+async def test_unbound_keys_unknown_fields_and_unstorable_values_are_rejected(cluster, store):
     with pytest.raises(EncodingError, match="not plain data"):
         await cluster.store.put("unbound", HOUR)
     with pytest.raises(EncodingError, match="not plain data"):
@@ -276,7 +276,7 @@ async def test_a_value_without_a_stored_form_is_refused(cluster, kind, value):
         await cluster.store.put("s/field", value)
 
 
-async def test_a_closed_cluster_says_that_it_is_closed():
+async def test_writing_an_enum_to_a_closed_cluster_raises_cluster_closed_error():
     cluster = Cluster("a")
     cluster.bind("s/", Live())
     with pytest.raises(ClusterClosedError):

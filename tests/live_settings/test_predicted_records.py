@@ -148,7 +148,7 @@ async def test_other_writes_are_recorded_in_a_second_entry(autojump_clock, follo
     assert (2, 2) == await entries_for(follower, lambda: write(follower.store))
 
 
-async def test_a_wrong_prediction_writes_nothing_and_the_second_round_follows(autojump_clock, follower):
+async def test_a_mispredicted_revision_falls_back_to_recording_in_a_second_round(autojump_clock, follower):
     await follower.store.put("session", 0)
     before = follower.store.revision
     async with follower.store.watch(prefix="_replikv/") as changes:
@@ -183,7 +183,7 @@ async def test_a_partly_applied_entry_is_not_recorded_twice(autojump_clock, monk
             assert 2 * number == cluster.store.revision
 
 
-async def test_the_smallest_limits_leave_every_write_possible(autojump_clock):
+async def test_writes_are_still_accepted_and_recorded_under_the_smallest_size_limits(autojump_clock):
     sizes = {"key_bytes_max": 100, "value_bytes_max": 1024, "command_bytes_max": 2200, "entry_bytes_max": 3300}
     async with running(settings=Settings(**sizes)) as peers:
         (cluster, _) = await peers.followers()
@@ -192,7 +192,7 @@ async def test_the_smallest_limits_leave_every_write_possible(autojump_clock):
             assert await cluster.store.put("s/motd", "x" * size) in records_of(cluster, "s/motd")
 
 
-async def test_the_writer_signs_the_record_of_a_setting_that_only_another_process_has_bound(autojump_clock):
+async def test_the_writer_is_recorded_as_author_of_a_setting_bound_only_in_another_process(autojump_clock):
     async with running() as peers:
         for cluster in peers.all:
             cluster.bind("s/", Shop())
@@ -203,7 +203,9 @@ async def test_the_writer_signs_the_record_of_a_setting_that_only_another_proces
 
 
 async def test_a_secret_of_another_class_stays_omitted_after_its_history_is_deleted(autojump_clock):
-    """The process without the secret field has examined the change while the evidence existed."""
+    """The process whose field is not secret examined the change while the history still marked the value as a
+    secret.
+    """
     plain = dataclasses.make_dataclass("Plain", [("token", int, 0)])
     secret = dataclasses.make_dataclass("Secret", [("token", Any, dataclasses.field(default="", repr=False))])
     async with running() as peers:
@@ -262,8 +264,12 @@ async def records_ever_written(cluster):
 
 @pytest.mark.parametrize("has_guard", [True, False])
 @pytest.mark.parametrize("refusal", ["comparison", "full map"])
-async def test_a_refused_write_does_not_claim_an_equal_one(autojump_clock, monkeypatch, refusal, has_guard):
-    """Another process writes an equal value at the predicted revision. Without the guard, the record is wrong."""
+async def test_a_rejected_write_is_not_recorded_as_the_author_of_an_equal_one(
+    autojump_clock, monkeypatch, refusal, has_guard
+):
+    """Another process writes an equal value at the predicted revision. Without the guard transaction, the record names
+    the wrong author.
+    """
     if not has_guard:
         remove_guard(monkeypatch)
     async with running(settings=Settings(state_bytes_max=1 << 20)) as peers:
@@ -397,6 +403,8 @@ async def test_racing_writers_of_two_releases_never_write_a_wrong_record(autojum
 
 
 @pytest.mark.slow
-async def test_that_race_finds_wrong_records_without_the_guard(autojump_clock, tmp_path, monkeypatch):
+async def test_the_racing_writers_test_finds_wrong_records_if_the_guard_is_removed(
+    autojump_clock, tmp_path, monkeypatch
+):
     remove_guard(monkeypatch)
     assert await race(tmp_path, 0)

@@ -65,7 +65,7 @@ HARMLESS = {
 
 
 @pytest.mark.parametrize("case", HARMLESS)
-async def test_an_error_that_quotes_no_secret_is_logged_as_it_is(case, autojump_clock):
+async def test_an_error_that_quotes_no_secret_is_logged_unchanged(case, autojump_clock):
     name, value, message = HARMLESS[case]
     error = ConnectionError(message)
     async with Cluster("a") as cluster:

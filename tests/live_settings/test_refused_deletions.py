@@ -55,7 +55,7 @@ def assert_kept(cluster, pool=None):
 
 
 @each_deletion
-async def test_a_process_that_binds_after_a_compaction_agrees(autojump_clock, how):
+async def test_a_process_that_binds_after_a_compaction_gets_the_last_valid_value(autojump_clock, how):
     async with running() as peers:
         store, early = peers["a"].store, peers["b"].bind("pool/", Pool())
         await delete_high(store, how)
@@ -89,7 +89,7 @@ async def test_the_value_survives_a_restart_or_a_restore(autojump_clock, tmp_pat
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("by_snapshot", [False, True])
 @pytest.mark.parametrize("high", [None, 20, 70])
-async def test_a_process_that_catches_up_agrees(autojump_clock, high, by_snapshot):
+async def test_a_process_that_catches_up_gets_the_last_valid_value(autojump_clock, high, by_snapshot):
     async with running(trailing_entries=1) as peers:
         leader, (behind, _) = await peers.leader(), await peers.followers()
         _, pool = leader.bind("pool/", Pool()), behind.bind("pool/", Pool())
@@ -156,7 +156,7 @@ async def test_clearing_the_map_restores_the_defaults_and_removes_the_copy(autoj
         assert [] == list(cluster.store.keys(LAST_VALID_PREFIX))
 
 
-async def test_a_process_that_accepts_the_deletion_leaves_the_copy(autojump_clock):
+async def test_a_process_that_accepts_the_deletion_does_not_delete_the_copy(autojump_clock):
     async with running() as peers:
         store, lenient = peers["a"].store, peers["a"].bind("pool/", Pool(high=60))
         peers["b"].bind("pool/", Pool())
@@ -167,7 +167,7 @@ async def test_a_process_that_accepts_the_deletion_leaves_the_copy(autojump_cloc
         assert_kept(peers["c"])
 
 
-async def test_a_class_with_fewer_fields_leaves_the_copy(autojump_clock):
+async def test_a_class_with_fewer_fields_does_not_delete_the_copy(autojump_clock):
     async with Cluster("a") as cluster:
         store = cluster.store
         cluster.bind("pool/", Pool())
@@ -303,7 +303,7 @@ async def test_incrementing_an_unset_setting_starts_from_zero(autojump_clock):
         assert 15 == await store.increment("pool/high", 5) == pool.high
 
 
-async def test_a_copy_is_saved_promptly_once_a_map_that_was_full_for_long_has_room(autojump_clock):
+async def test_a_copy_is_saved_promptly_when_space_frees_up_after_a_long_wait(autojump_clock):
     async with Cluster("a", settings=Settings(keys_max=10)) as cluster:
         store = cluster.store
         await store.put("pool/high", 100)

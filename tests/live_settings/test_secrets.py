@@ -63,7 +63,7 @@ PUBLIC = [Many[int], Tree, Box[int], Literal["Login"], Annotated[str, "a note"],
 
 @pytest.mark.parametrize("annotation", SECRET + PUBLIC, ids=str)
 def test_a_type_is_secret_if_it_may_contain_a_secret(annotation):
-    """So it is if it cannot be resolved."""
+    """A type that cannot be resolved is also treated as secret."""
     cluster = Cluster("a")
     cluster.bind("s/", dataclasses.make_dataclass("Shop", [("x", annotation, None)])())
     assert (annotation in SECRET) == cluster._runner.registrations.bindings.hides("s/x")
@@ -89,7 +89,7 @@ class Shop(BaseModel):
     [("s/quotas", {"hunter2": "x"}), ("s/users", {"hunter2": 1}), ("s/users", '{"hunter2hunter2": "x"}')],
 )
 async def test_the_keys_of_a_secret_dict_are_secret(autojump_clock, caplog, key, value):
-    """They are in neither the error, the log nor ``doctor()``."""
+    """They do not appear in the error, the log or ``doctor()``."""
     async with Cluster("a") as cluster:
         await cluster.store.put(key, value)
         cluster.bind("s/", Shop())
@@ -130,8 +130,8 @@ def test_only_the_password_of_a_url_is_hidden(text, expected):
     assert expected == without_passwords(text)
 
 
-async def test_a_secret_stays_hidden_in_what_is_derived_from_it(autojump_clock):
-    """That is another field, or an error that quotes part of it. So does a key that only another release knows."""
+async def test_a_secret_stays_hidden_in_derived_fields_and_error_messages(autojump_clock):
+    """An error may quote only part of it. A key that only another release knows also stays hidden."""
 
     class Deriving(BaseModel):
         token: SecretStr = SecretStr("1:hunter2hunter2")
@@ -152,7 +152,7 @@ async def test_a_secret_stays_hidden_in_what_is_derived_from_it(autojump_clock):
 
 
 async def test_a_field_that_has_become_secret_hides_its_old_records(autojump_clock, tmp_path):
-    """An earlier release of the application has recorded the value."""
+    """An earlier release of the application recorded the value in plain text."""
     async with running("a", disks=tmp_path) as peers:
         peers["a"].bind("s/", pydantic.create_model("Old", token=(str, ""))())
         await peers["a"].store.put("s/token", "hunter2")

@@ -85,7 +85,7 @@ async def test_every_kind_of_write_is_recorded_before_it_returns(cluster, write,
 
 
 async def test_a_write_that_changes_nothing_is_not_recorded(cluster, autojump_clock):
-    """In particular, it does not claim the change whose revision it returns."""
+    """In particular, it is not recorded as the author of the earlier change whose revision it returns."""
     store = cluster.store
     async with trio.open_nursery() as nursery:
         for write in (
@@ -127,7 +127,7 @@ async def test_the_records_match_any_sequence_of_changes(autojump_clock, tmp_pat
 
 
 async def test_deleted_records_do_not_come_back(autojump_clock):
-    """Not even from a process that was still waiting to see them written, or from one that starts later."""
+    """Neither a process that was still waiting to see them written nor one that starts later writes them again."""
     async with running() as peers:
         for cluster in peers.all:
             cluster.bind("s/", Shop())
@@ -140,8 +140,8 @@ async def test_deleted_records_do_not_come_back(autojump_clock):
         assert [] == stored(peers["a"])
 
 
-async def test_the_bound_prefix_shows_nothing_new(cluster):
-    """A put returns the revision of its own change."""
+async def test_history_records_are_not_visible_under_the_bound_prefix(cluster):
+    """A put returns the revision of its own change, not that of the record."""
     async with cluster.store.watch("s/") as changes:
         revisions = [await cluster.store.put("s/low", number) for number in (1, 2)]
         seen = [await anext(changes), await anext(changes)]
@@ -159,8 +159,10 @@ async def test_the_newest_records_outlast_compaction(cluster):
 
 
 @pytest.mark.slow
-async def test_changes_without_a_recording_author_are_recorded_by_the_others(autojump_clock):
-    """That is an expired lease, or a peer without the class. If that peer knows the author, it adds it."""
+async def test_other_peers_record_the_changes_that_no_writer_records(autojump_clock):
+    """Such a change comes from an expired lease, or from a peer without the class. If that peer knows the author, it
+    adds it.
+    """
     async with running() as peers:
         for name in "bc":
             peers[name].bind("s/", Shop())
@@ -200,8 +202,8 @@ async def test_changes_made_while_nothing_was_bound_are_recorded_at_the_next_sta
     assert [("unknown", 2, None), (2, None, None)] == await run(lambda store: store.barrier(), is_bound=True)
 
 
-async def test_a_change_that_is_replayed_at_startup_has_no_time(autojump_clock, tmp_path):
-    """The time at which the process caught up would be wrong."""
+async def test_a_change_that_is_replayed_at_startup_has_no_timestamp(autojump_clock, tmp_path):
+    """The time at which the process caught up is not the time of the change."""
     async with running(disks=tmp_path) as peers:
         await peers.shutdown("c")
         await peers["a"].store.put("s/low", 1)
@@ -295,7 +297,7 @@ async def test_rewriting_a_value_adds_no_record_after_a_restart(autojump_clock, 
 
 
 async def test_an_undo_does_not_restore_a_temporary_value(cluster, autojump_clock):
-    """It goes back to the value before that."""
+    """It skips the value that had a TTL, and restores the one before it."""
     await cluster.store.put("s/low", 10)
     await cluster.store.put("s/low", 90, ttl_s=1)
     await trio.sleep(5)
@@ -350,8 +352,8 @@ async def test_an_undo_reverts_a_change_that_has_no_record_yet(autojump_clock):
         assert 1 == peers["b"].store["s/low"]
 
 
-async def test_of_two_concurrent_edits_one_is_a_conflict(autojump_clock):
-    """Nothing of the losing edit is written."""
+async def test_one_of_two_concurrent_edits_fails_with_a_conflict(autojump_clock):
+    """No part of the losing edit is written."""
     async with running() as peers:
         results = {}
 
@@ -388,8 +390,8 @@ GOLDEN = {
 }
 
 
-async def test_copied_records_come_before_new_ones(autojump_clock):
-    """Their revisions are those of another cluster. Records of format 1 stay readable, and damaged ones do no harm."""
+async def test_records_copied_from_another_cluster_sort_before_new_ones(autojump_clock):
+    """Their revisions belong to the other cluster. Format 1 records stay readable, and damaged ones do no harm."""
     async with Cluster("a") as cluster:
         await cluster.store.update(GOLDEN)
         settings, peer = cluster.bind("s/", Shop()), Operations(cluster, None)
@@ -401,8 +403,8 @@ async def test_copied_records_come_before_new_ones(autojump_clock):
             assert expected == settings.low
 
 
-def test_an_import_is_undone_to_the_clusters_own_value(tmp_path):
-    """The history in the export is left out."""
+def test_undoing_an_import_restores_the_value_from_before_the_import(tmp_path):
+    """The history in the export is not imported."""
     lines = [{"format": "replikv-export", "format-version": 1}, *({"key": k, "value": v} for k, v in GOLDEN.items())]
     (tmp_path / "export").write_text("".join(f"{json.dumps(line)}\n" for line in lines))
     with blocking.Cluster("a", data_dir=tmp_path / "a") as cluster:
@@ -415,7 +417,7 @@ def test_an_import_is_undone_to_the_clusters_own_value(tmp_path):
 
 
 def test_a_backup_contains_the_history(tmp_path):
-    """It names the OS user for a change from the CLI, and works on in the restored cluster."""
+    """The history names the OS user for CLI changes, and undo still works in the restored cluster."""
     with blocking.Cluster("a", data_dir=tmp_path / "a") as cluster:
         cluster.bind("s/", Shop())
         for number in "12":

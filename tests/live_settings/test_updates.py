@@ -230,7 +230,7 @@ CLASSES += [Validated, ByRootValidator, ByInputDefault, Conditional, WithSetter,
 @pytest.mark.parametrize("kind", CLASSES)
 @pytest.mark.parametrize("given", [{}, {"host": "given", "debug": True}], ids=["defaults", "arguments"])
 async def test_a_bound_object_equals_one_built_from_the_same_values(cluster, kind, given, autojump_clock):
-    """It does so after any sequence of writes and deletions, and in a process that binds later."""
+    """This holds after any sequence of writes and deletions, and in a process that binds later."""
     settings, stored, draw = cluster.bind("s/", kind(**given)), {}, random.Random(1)
     choices = {"host": ["a", "b", "c"], "port": [1, 2, 3], "debug": [True, False]}
     for _ in range(25):
@@ -245,8 +245,8 @@ async def test_a_bound_object_equals_one_built_from_the_same_values(cluster, kin
     assert (state(settings), []) == (state(cluster.bind("s/", kind(**given))), cluster.doctor())
 
 
-async def test_a_given_value_is_not_replaced_by_a_derived_one(cluster):
-    """A stored value is not either, until it is deleted."""
+async def test_an_explicit_value_is_not_replaced_by_a_derived_one(cluster):
+    """Neither is a stored value, until it is deleted."""
     given, derived = cluster.bind("s/", Frozen(url="given")), cluster.bind("s/", Frozen())
     await cluster.store.put("s/host", "b")
     assert ("given", "b:1") == (given.url, derived.url)
@@ -257,7 +257,7 @@ async def test_a_given_value_is_not_replaced_by_a_derived_one(cluster):
 
 
 async def test_a_stored_value_that_the_class_overwrites_is_reported(cluster, autojump_clock):
-    """It takes effect once the class leaves it alone."""
+    """It takes effect once the class stops overwriting it."""
     settings = cluster.bind("s/", Frozen(debug=True))
     await cluster.store.put("s/level", "error")
     assert ["s/level: Frozen computes this field"] == [problem.partition(",")[0] for problem in cluster.doctor()]
@@ -265,8 +265,8 @@ async def test_a_stored_value_that_the_class_overwrites_is_reported(cluster, aut
     assert ("error", []) == (settings.level, cluster.doctor())
 
 
-async def test_a_derived_object_follows_its_field_and_no_other(cluster):
-    """It has no ``__eq__``, and is configured after it has been assigned."""
+async def test_a_derived_object_is_rebuilt_only_when_its_own_field_changes(cluster):
+    """The object has no ``__eq__``, and the hook configures it after assigning it."""
 
     def derive(self):
         self.handler = handler = logging.NullHandler()
@@ -294,7 +294,7 @@ async def test_a_derived_object_follows_its_field_and_no_other(cluster):
     assert handlers == [each.handler for each in bound]
 
 
-async def test_an_object_that_keeps_the_settings_sees_every_change(cluster):
+async def test_an_object_that_holds_a_reference_to_the_settings_sees_every_change(cluster):
     """It may read any field at any time."""
 
     @dataclasses.dataclass
@@ -323,8 +323,8 @@ async def test_a_nested_model_is_validated_once(cluster):
     assert 2000 == settings.timeouts.read
 
 
-async def test_a_validator_may_return_a_copy_or_note_the_time(cluster):
-    """The copy is what a nested model is built from."""
+async def test_a_hook_may_return_a_copy_or_read_the_clock(cluster):
+    """A nested model is built from the returned copy."""
 
     class Window(BaseModel):
         high: int = 5
@@ -347,7 +347,7 @@ async def test_a_validator_may_return_a_copy_or_note_the_time(cluster):
     assert (18, True) == (nested.window.double, timed.deadline > time.perf_counter() + 4000)
 
 
-async def test_an_object_that_is_none_at_first_is_updated_field_by_field(cluster, tmp_path):
+async def test_an_initially_none_object_is_updated_field_by_field(cluster, tmp_path):
     """Once it exists, neither its factories nor the validators of its other fields run again."""
 
     class Sale(BaseModel, extra="forbid"):
@@ -365,7 +365,7 @@ async def test_an_object_that_is_none_at_first_is_updated_field_by_field(cluster
 
 
 def test_a_hook_that_only_reads_a_field_never_sees_its_default():
-    """It might create a directory for it."""
+    """The hook might have side effects, such as creating a directory with that name."""
     seen = set()
     shop = dataclasses.make_dataclass(
         "Shop", [("directory", str, "default")], namespace={"__post_init__": lambda self: seen.add(self.directory)}
@@ -374,8 +374,8 @@ def test_a_hook_that_only_reads_a_field_never_sees_its_default():
     assert {"given"} == seen
 
 
-async def test_factories_do_not_run_again(cluster):
-    """Neither does a random value change that the hooks draw before they read anything."""
+async def test_default_factories_do_not_run_again(cluster):
+    """A random value that a hook draws before reading any field is kept too."""
     count = itertools.count().__next__
 
     @dataclasses.dataclass
@@ -406,7 +406,7 @@ async def test_factories_do_not_run_again(cluster):
 
 
 async def test_an_assignment_lasts_until_its_own_field_changes(cluster):
-    """Even if the stored value is the one that the field had before."""
+    """A put then overrides the assignment, even with the value that the field had before it."""
     settings = cluster.bind("s/", Base())
     settings.debug = True
     await cluster.store.put("s/port", 2)
@@ -416,7 +416,7 @@ async def test_an_assignment_lasts_until_its_own_field_changes(cluster):
 
 
 async def test_fields_that_share_an_alias_are_independent(cluster):
-    """So are two fields of which one is named like the other's alias."""
+    """The same holds if one field's name is another field's alias."""
 
     class Shop(BaseModel, populate_by_name=True):
         cache: str = Field("old", validation_alias="URL")
@@ -522,7 +522,7 @@ async def test_a_value_that_cannot_be_recomputed_is_kept_and_reported(
     assert 1 == caplog.text.count("only partly live") == caplog.text.count(finding)
 
 
-async def test_a_class_with_a_kept_value_still_checks_and_derives_the_rest(cluster, autojump_clock):
+async def test_a_partly_live_class_still_validates_and_derives_its_other_values(cluster, autojump_clock):
     salted = cluster.bind("a/", Salted())
     cluster.bind("b/", pydantic.create_model("Outer", inner=(Pooled, Pooled(stage="prod")))())
     await cluster.store.put("a/password", "four")
@@ -532,7 +532,7 @@ async def test_a_class_with_a_kept_value_still_checks_and_derives_the_rest(clust
     assert "does not recompute pool" in cluster.doctor()[1]
 
 
-async def test_a_conversion_in_place_is_repeated_only_for_a_stored_value(cluster, autojump_clock):
+async def test_an_in_place_conversion_is_repeated_only_for_a_stored_value(cluster, autojump_clock):
     settings = cluster.bind("s/", Scaled(timeout=2))
     await cluster.store.put("s/timeout", 5)
     assert (5000, 10000) == (settings.timeout, settings.double)
@@ -541,7 +541,7 @@ async def test_a_conversion_in_place_is_repeated_only_for_a_stored_value(cluster
     assert "does not recompute double" in cluster.doctor()[0]
 
 
-async def test_a_class_that_loses_nothing_is_bound_silently(cluster, autojump_clock):
+async def test_a_fully_live_class_is_bound_without_a_warning(cluster, autojump_clock):
     """An InitVar that only affects checks derives nothing, and an unresolved annotation only affects its own field."""
 
     @dataclasses.dataclass
@@ -560,8 +560,8 @@ async def test_a_class_that_loses_nothing_is_bound_silently(cluster, autojump_cl
             await cluster.store.put(key, -1)
 
 
-def test_hooks_that_need_a_lost_argument_are_rejected():
-    """They could not check any change."""
+def test_a_class_whose_hooks_require_an_init_var_is_rejected():
+    """The argument is not kept, so the hooks could not validate any change."""
 
     @dataclasses.dataclass
     class Required:
@@ -586,7 +586,7 @@ def test_an_init_that_only_logs_a_field_is_accepted():
 
 
 async def test_an_init_var_that_evidently_has_its_default_is_accepted(cluster):
-    """Any other value would show in the object."""
+    """Any other value would be visible in the object's attributes."""
     settings = cluster.bind("s/", Staged())
     for enabled, database in ((False, None), (True, "db-dev")):
         await cluster.store.put("s/enabled", enabled)
@@ -644,7 +644,9 @@ class ByAttrsValidator:
 
 @pytest.mark.parametrize("kind", [ByType, ByContextualValidator, ByModelValidator, ByAttrsValidator])
 @pytest.mark.parametrize("is_stored", [False, True], ids=["initial", "stored"])
-async def test_a_value_that_has_become_invalid_holds_up_no_other(cluster, tmp_path, kind, is_stored, autojump_clock):
+async def test_a_value_that_has_become_invalid_does_not_block_other_fields(
+    cluster, tmp_path, kind, is_stored, autojump_clock
+):
     """It stays in effect, and the other fields are still validated."""
     paths = [tmp_path / "initial", tmp_path / "stored"]
     for path in paths:
@@ -687,7 +689,7 @@ class late_cached_property:  # noqa: N801
     ],
 )
 async def test_a_value_computed_during_an_update_is_not_cached(cluster, define, cache):
-    """Values that are computed at any other time are."""
+    """A value computed at any other time is cached as usual."""
     started, updated, calls = threading.Event(), threading.Event(), []
 
     @define
@@ -816,8 +818,8 @@ async def test_only_the_named_fields_are_live(cluster, autojump_clock):
     assert ([], "postgres://real") == (cluster.doctor(), settings.database_url)
 
 
-def test_fields_must_name_fields():
-    """What is wrong with the fields that are left out does not matter."""
+def test_the_fields_argument_must_list_existing_fields():
+    """Problems with the fields that are left out do not matter."""
     cluster = Cluster("a")
     for fields, words in ((["discont"], "closest match is 'discount'"), ("discount", "must list"), ([], "must list")):
         with pytest.raises(ConfigurationError, match=words):

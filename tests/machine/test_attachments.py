@@ -12,8 +12,8 @@ from replikv.machine.attachments import SET_KEYS_MAX, Attachments
 
 
 @given(st.lists(st.tuples(st.sampled_from("abcdef"), st.integers(0, 3))))
-def test_every_key_is_with_the_lease_it_was_attached_to_last(moves: list[tuple[str, int]]) -> None:
-    """Each key is listed only with its newest lease, and leases without keys are not listed."""
+def test_a_key_is_listed_only_under_its_latest_lease(moves: list[tuple[str, int]]) -> None:
+    """Leases without keys are not listed."""
     attachments, model = Attachments(), dict[str, int]()
     for key, lease in moves:
         attachments.move(key, model.get(key, 0), lease)
@@ -27,8 +27,7 @@ def test_every_key_is_with_the_lease_it_was_attached_to_last(moves: list[tuple[s
 
 
 @pytest.mark.parametrize("count", [SET_KEYS_MAX, SET_KEYS_MAX + 1, 3 * SET_KEYS_MAX])
-def test_many_keys_are_in_order(count: int) -> None:
-    """Keys are sorted, whatever the order of additions and removals."""
+def test_the_keys_of_a_large_lease_are_listed_in_sorted_order(count: int) -> None:
     keys = [f"{number:05}" for number in range(count)]
     attachments = Attachments()
     for key in random.Random(count).sample(keys, count):

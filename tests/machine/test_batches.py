@@ -56,7 +56,7 @@ def contents(keyspace):
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("batched", [False, True])
 @pytest.mark.parametrize("seed", range(8))
-def test_a_snapshot_has_the_state_of_its_start_and_depends_on_nothing_else(seed, batched):
+def test_a_snapshot_depends_only_on_the_state_when_it_started(seed, batched):
     """Neither later changes nor history that is still in memory affect the chunks."""
     random, keyspace = Random(seed), Keyspace()
     change(keyspace, random, 40)
@@ -106,7 +106,7 @@ def test_a_section_is_encoded_one_chunk_at_a_time(section):
 
 
 @pytest.mark.parametrize("value_bytes", [1, 1000, 2 * CHUNK_BYTES])
-def test_batches_are_bounded_and_do_not_depend_on_the_runs(value_bytes):
+def test_batches_are_bounded_and_do_not_depend_on_how_the_input_is_split(value_bytes):
     keys = sorted(KEYS)[: 600 if value_bytes < CHUNK_BYTES else 5]
     records = [pack_record(bytes(value_bytes), 1, 1, 1, 0)] * len(keys)
     found = set()
@@ -145,6 +145,7 @@ def shares_all_objects(one, other):
 
 
 def test_twins_share_keys_and_records_through_changes_and_restores():
+    """Twins are the keyspaces of two peers of one cluster that run in the same process."""
     first, second = KeyValueMachine(), KeyValueMachine()
     first.share_memory(second)
     for machine in (first, second):

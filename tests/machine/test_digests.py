@@ -63,7 +63,6 @@ MACHINE_LOG = [envelope(CommandKind.CLUSTER, encode_upgrade(Versions(1, 1))), *L
 
 
 def test_a_digest_is_recorded_every_64_positions_after_the_first_upgrade() -> None:
-    """All replicas note digests at the same positions, but none before the first UPGRADE."""
     found = noted(Replica(), [*map(put, range(100)), *LOG])
     assert [2 * INTERVAL, 3 * INTERVAL, 4 * INTERVAL] == [position for position, digest in found.items() if digest]
     assert 3 == len({digest for digest in found.values() if digest})
@@ -73,7 +72,9 @@ def test_a_digest_is_recorded_every_64_positions_after_the_first_upgrade() -> No
 @settings(max_examples=60)
 @given(upgrade_at=st.integers(0, 150), cuts=st.lists(st.integers(1, 130), max_size=20), restore_at=st.integers(0, 300))
 def test_digests_do_not_depend_on_entry_boundaries(upgrade_at: int, cuts: list[int], restore_at: int) -> None:
-    """Entries, slices and snapshots that differ between peers do not change the digests."""
+    """Peers get the same digests even if they batch commands differently or restore snapshots at different
+    positions.
+    """
     log = [*map(put, range(250))]
     log.insert(upgrade_at, UPGRADE)
     whole, cut = Replica(), Replica()
@@ -135,7 +136,9 @@ def test_any_difference_changes_the_next_digest(odd: bytes) -> None:
     ],
 )
 def test_a_lost_part_of_the_state_changes_the_digest(lose: Callable[[Replica], object]) -> None:
-    """Lost limits, sessions or leases change it, although all results were equal so far."""
+    """Losing the sessions, the leases or other bookkeeping changes the digest, even though all results are
+    still equal.
+    """
     grant = envelope(CommandKind.MAP, commands.encode_grant(1000))
     log = [UPGRADE, REGISTER, grant, *map(put, range(2 * INTERVAL))]
     one, other = Replica(), Replica()
@@ -157,7 +160,7 @@ def test_a_lost_part_of_the_state_changes_the_digest(lose: Callable[[Replica], o
     ],
 )
 def test_the_digest_of_a_machine_is_compared_unless_empty(told: object, shown: bool) -> None:
-    """It is compared unless it is empty. If ``digest`` raises on every replica, the digests are equal."""
+    """If ``digest`` fails in the same way on every replica, the digests are still equal."""
     digest = noted(Replica(Fixed(told)), MACHINE_LOG)[INTERVAL]
     assert digest is not None
     assert shown == (digest.machine != NO_DIGEST)
@@ -167,7 +170,7 @@ def test_the_digest_of_a_machine_is_compared_unless_empty(told: object, shown: b
 
 
 def test_a_memory_error_in_digest_is_raised() -> None:
-    """A MemoryError is raised, because it does not occur on every replica."""
+    """It cannot become part of the digest, because it does not occur on every replica."""
     with pytest.raises(MemoryError):
         Replica(Fixed(MemoryError())).apply_many(MACHINE_LOG)
 
@@ -190,16 +193,15 @@ def test_machines_are_compared_only_if_both_have_a_digest(other: StateDigest, ag
     assert agrees == ONE.agrees(other) == other.agrees(ONE)
 
 
-def test_machines_with_digests_are_compared() -> None:
-    """The text of a digest has the parts for the state and for the machine."""
+def test_different_state_machine_digests_disagree() -> None:
+    """The string form of a digest shows both the state part and the state machine part."""
     one, other = StateDigest(b"1" * 16, b"m" * 16), StateDigest(b"1" * 16, b"n" * 16)
     assert one.agrees(one)
     assert not one.agrees(other)
     assert ("31" * 16, f"{'31' * 16}+{'6d' * 16}") == (str(ONE), str(one))
 
 
-def test_notes_are_bounded_and_forgotten_with_the_state() -> None:
-    """The oldest digest is dropped first, and a restore drops all."""
+def test_the_digest_history_drops_its_oldest_entries_and_can_be_cleared() -> None:
     digests = DigestHistory()
     for number in range(DIGESTS_MAX + 5):
         digests.add(number, ONE)

@@ -1,7 +1,7 @@
-"""The contents of snapshots of every released format stay readable, and today's are written as they were.
+"""Snapshots in every released format stay readable, and the current code still writes the same bytes.
 
-A golden file has the chunks of a snapshot, one a line, in hexadecimal. Run as a program, this writes those that are
-missing, and no other.
+A golden file holds a snapshot's chunks in hexadecimal, one per line. Run this module as a script to create missing
+golden files. It never overwrites existing ones.
 """
 
 from __future__ import annotations
@@ -109,7 +109,7 @@ def test_a_golden_snapshot_is_readable(name: str) -> None:
 
 @pytest.mark.parametrize("name", LOGS)
 def test_written_snapshots_match_the_golden_files(name: str) -> None:
-    """The present code writes the same bytes, so a format cannot change by accident."""
+    """This prevents accidental changes to the format."""
     assert written(name) == list(made(LOGS[name]).snapshot())
 
 

@@ -60,8 +60,7 @@ print(results.hexdigest(), replica.digest().hex(), newest, replica.keyspace.revi
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 10))])
-def test_replicas_of_processes_that_hash_differently_are_equal(seed: int) -> None:
-    """The same commands give the same results, snapshot and digest in processes with different hash seeds."""
+def test_results_snapshots_and_digests_do_not_depend_on_the_hash_seed(seed: int) -> None:
     told = {
         subprocess.run(
             [sys.executable, "-c", PROGRAM, str(seed)],

@@ -1,4 +1,4 @@
-"""The map as lines of JSON: nothing is lost by an export and an import, and errors name the line."""
+"""JSON Lines export and import of the map: values round-trip, and errors include the line number."""
 
 # ruff: noqa: DTZ001  # naive datetimes are what is tested
 
@@ -200,7 +200,6 @@ GOOD = b'{"key": "a", "value": 1}\n'
     ],
 )
 def test_an_invalid_line_is_reported_with_its_number(line: bytes, reason: str) -> None:
-    """The error has the line number and the reason."""
     with pytest.raises(EncodingError, match=f"(?s)^line 4: .*{reason}"):
         read([HEADER, b"\n", GOOD, line])
 
@@ -233,13 +232,13 @@ def test_an_invalid_header_is_refused(header: bytes, reason: str) -> None:
     ("text", "value"),
     [("10", 10), ("-10", -10), ("0x10", 16), ("-0X1f", -31), ("010", 10), (hex(2**70), 2**70), (str(2**70), 2**70)],
 )
-def test_handwritten_integers_are_read(text: str, value: int) -> None:
-    """Large ints may also be decimal. An export writes them in hexadecimal, with ``0x``."""
+def test_tagged_integers_may_be_decimal_or_hexadecimal(text: str, value: int) -> None:
+    """An export writes large ints in hexadecimal, but a handwritten file may use decimal."""
     assert value == from_json({"$int": text})
 
 
 def test_keys_with_a_lease_are_left_out() -> None:
-    """The header has their number, and an import does not expect them."""
+    """The header counts them separately, so an import does not expect them."""
     keyspace = Keyspace()
     keyspace.put("a", encode_value(1, MIB))
     keyspace.put("b", encode_value(2, MIB), 7)
@@ -250,8 +249,7 @@ def test_keys_with_a_lease_are_left_out() -> None:
     assert {"a": 1} == read(lines)
 
 
-def test_an_export_of_a_version_that_had_leased_keys_in_it() -> None:
-    """The lines that name a lease are counted and left out."""
+def test_leased_keys_in_an_older_export_are_counted_and_skipped() -> None:
     found = ExportReader(
         [
             b'{"format": "replikv-export", "format-version": 1, "revision": 3, "keys": 3}\n',
@@ -268,8 +266,8 @@ def test_an_export_of_a_version_that_had_leased_keys_in_it() -> None:
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
 @pytest.mark.parametrize("end", ["\n", "\r\n"])
-def test_lines_in_another_encoding_are_read(encoding: str, end: str) -> None:
-    """UTF-16, byte-order marks and line ends of Windows are accepted. The last line end may be missing."""
+def test_utf16_utf32_byte_order_marks_and_crlf_are_accepted(encoding: str, end: str) -> None:
+    """The final line ending is optional."""
     items = {"a": "ü\u010a\u0a0a€", "b": [1, "\u2028"], "c": "\N{GRINNING FACE}"}
     text = b"".join(exported(items)).decode().replace("\n", end)
     for whole in (text, text.removesuffix(end)):
@@ -277,7 +275,6 @@ def test_lines_in_another_encoding_are_read(encoding: str, end: str) -> None:
 
 
 def test_an_unknown_encoding_is_reported_with_advice() -> None:
-    """If the encoding is unknown, the error has the line and explains what to do."""
     with pytest.raises(EncodingError, match=r"^line 2: byte 30 is not valid UTF-8; save the file as UTF-8$"):
         read([HEADER, '{"key": "ab", "value": "wxyz ü"}\n'.encode("cp1252")])
 

@@ -203,8 +203,8 @@ def filled(count: int, **options: int) -> Keyspace:
 
 
 @pytest.mark.parametrize("reverse", [False, True])
-def test_a_long_scan_is_not_disturbed(reverse: bool) -> None:
-    """A scan over many blocks returns keys that are deleted meanwhile, and no new ones."""
+def test_a_long_scan_is_isolated_from_concurrent_writes(reverse: bool) -> None:
+    """A scan over many blocks returns keys that are deleted while it runs, and omits keys that are added."""
     keyspace = filled(2000)
     expected = sorted([f"k{index:05}" for index in range(2000)], reverse=reverse)
     found = []
@@ -247,8 +247,8 @@ def test_trimming_a_deletion_keeps_later_versions_of_the_key() -> None:
     assert ["other"] == list(records_of(keyspace))
 
 
-def test_a_dropped_scan_holds_nothing() -> None:
-    """A scan that was never started or was left half-way keeps no history in memory."""
+def test_a_garbage_collected_scan_releases_its_pin() -> None:
+    """This applies to a scan that was never started, and to one that was partly read."""
     keyspace = filled(10)
     unread, half = keyspace.scan(), keyspace.scan()
     next(half)
@@ -262,8 +262,10 @@ def test_a_dropped_scan_holds_nothing() -> None:
     assert 11 == keyspace.physical_floor
 
 
-def test_a_scan_that_holds_too_much_is_broken() -> None:
-    """A breakable pin ends when it exceeds the limit in bytes. A firm pin does not."""
+def test_a_scan_that_pins_too_much_history_raises_compacted_error() -> None:
+    """A scan's breakable pin is invalidated when it exceeds ``pinned_bytes_max``, but not while a firm pin retains the
+    same history.
+    """
     keyspace = filled(3, pinned_bytes_max=4 * CHANGE_BYTES)
     scan, firm = keyspace.scan(), keyspace.pin(1)
     assert "k00000" == next(scan)[0]
@@ -294,8 +296,8 @@ def test_a_revision_is_held_until_the_last_pin_on_it_is_released(breakable: bool
     assert 2 == keyspace.physical_floor
 
 
-def test_a_breakable_pin_holds_exactly_its_limit() -> None:
-    """It may hold exactly the limit. When it breaks, the memory is free at once."""
+def test_a_breakable_pin_breaks_only_above_its_byte_limit() -> None:
+    """Once the pin is broken, the history that it retained can be trimmed without waiting for its release."""
     keyspace = filled(1, pinned_bytes_max=2 * (CHANGE_BYTES + len("k00000") + 1))
     pin = keyspace.pin(breakable=True)
     for _ in range(2):
@@ -311,8 +313,7 @@ def test_a_breakable_pin_holds_exactly_its_limit() -> None:
     assert (4, True) == (keyspace.physical_floor, pin.broken)
 
 
-def test_a_slow_reader_of_changes_gets_an_error() -> None:
-    """If changes were trimmed before they were read, CompactedError is raised."""
+def test_reading_changes_that_were_trimmed_raises_compacted_error() -> None:
     keyspace = filled(10)
     changes = keyspace.changes_since(0)
     assert 1 == next(changes)[0]
@@ -324,8 +325,10 @@ def test_a_slow_reader_of_changes_gets_an_error() -> None:
 
 
 @pytest.mark.parametrize("wanted", [KeyRange("k00100", "k00103"), KeyRange("k00100"), KeyRange(prefix="none/")])
-def test_both_ways_to_see_a_change_agree(wanted: KeyRange) -> None:
-    """The history and the records give the same answer about puts and deletes in a range."""
+def test_unchanged_since_detects_puts_and_deletes_at_any_history_length(wanted: KeyRange) -> None:
+    """It searches either the history or the range's records, whichever is shorter, and both must give the
+    same answer.
+    """
     keyspace = filled(200)
     before = keyspace.revision
     keyspace.put("k00099", b"w")
@@ -342,8 +345,8 @@ def test_both_ways_to_see_a_change_agree(wanted: KeyRange) -> None:
         assert not keyspace.unchanged_since(wanted, keyspace.revision - 1)  # below the floor
 
 
-def test_a_future_revision_has_its_own_error() -> None:
-    """A revision that this replica has not reached raises a ValueError with both revisions."""
+def test_reading_a_future_revision_raises_value_error() -> None:
+    """The message includes the requested revision and the current one."""
     keyspace = filled(3)
     for read in (lambda: keyspace.get_at("k", 4), lambda: keyspace.changes_since(4), lambda: keyspace.scan(revision=4)):
         with pytest.raises(ValueError, match="revision 4 is in the future: this replica is at 3"):
@@ -351,7 +354,7 @@ def test_a_future_revision_has_its_own_error() -> None:
 
 
 def test_trimming_is_spread_over_commands() -> None:
-    """After the floor has jumped, each command trims a little, until the physical floor reaches the logical one."""
+    """After a large compaction, each command trims a little, until the physical floor reaches the logical floor."""
     keyspace = filled(1000)
     keyspace.compact(1000)
     assert 0 < keyspace.physical_floor < 20
@@ -393,7 +396,7 @@ def test_a_hot_key_keeps_no_stale_versions() -> None:
 def test_the_floor_is_the_lowest_that_satisfies_both_limits(
     sizes: list[int], revisions_max: int, bytes_max: int, exactly: int | None
 ) -> None:
-    """It is the smallest floor that keeps to both limits, also if the newest revisions exactly fit."""
+    """The limits are on revisions and on bytes. The cases include histories that fit the byte limit exactly."""
     keyspace = Keyspace()
     for size in sizes:
         keyspace.put("key", b"x" * (size + 1))
@@ -449,8 +452,8 @@ def test_the_digest_ignores_the_history() -> None:
     assert 0 == again.digest_sum
 
 
-def test_the_digest_is_the_same_on_every_machine() -> None:
-    """It depends neither on the byte order of the machine nor on the hash seed of the process."""
+def test_the_digest_does_not_depend_on_byte_order_or_hash_seed() -> None:
+    """The expected value is computed independently, from CRCs of a fixed little-endian layout."""
     keyspace = Keyspace()
     keyspace.put("ä", b"1", 3)
     keyspace.put("b", b"2")
@@ -462,8 +465,7 @@ def test_the_digest_is_the_same_on_every_machine() -> None:
     assert sum(crc * crc for crc in crcs) % 2**64 == keyspace.digest_sum
 
 
-def test_a_keyspace_is_freed_in_steps() -> None:
-    """Unless a revision is pinned, all of it is freed."""
+def test_a_keyspace_is_freed_incrementally_once_it_has_no_pins() -> None:
     keyspace = grown(3000)
     keyspace.put("k00000", b"more")
     scan, firm = keyspace.scan(), keyspace.pin()
@@ -496,8 +498,8 @@ def restored(keyspace: Keyspace) -> Keyspace:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("build", [grown, lambda count: restored(grown(count))], ids=["grown", "restored"])
-def test_the_garbage_collector_has_nothing_to_walk(build: Callable[[int], Keyspace]) -> None:
-    """The number of objects that it tracks does not grow with keys or retained changes."""
+def test_keys_and_history_add_few_gc_tracked_objects(build: Callable[[int], Keyspace]) -> None:
+    """The garbage collector tracks fewer than one object per hundred keys, and no record or retained change."""
     gc.collect()
     before = len(gc.get_objects())
     keyspace = build(20_000)
@@ -519,8 +521,10 @@ def test_records_are_not_tracked_by_the_garbage_collector() -> None:
         assert [] == [shard for shard in (*one._records, one._skip_index) if gc.is_tracked(shard)]
 
 
-def test_loading_into_a_map_that_has_history_is_a_bug() -> None:
-    """The records of a snapshot must be loaded before its changes, and only once."""
+def test_loading_invalid_or_out_of_order_records_raises_internal_error() -> None:
+    """A snapshot's records must be loaded before its changes, in key order and only once. Tombstones and records from
+    future revisions are invalid.
+    """
     keyspace = filled(1)
     with pytest.raises(InternalError):
         keyspace.load(["other"], [pack_record(b"v", 1, 1, 1, 0)])
@@ -542,8 +546,8 @@ def test_loading_into_a_map_that_has_history_is_a_bug() -> None:
         KeyspaceRestorer(pinned_bytes_max=1).finish()
 
 
-def test_revisions_can_be_skipped() -> None:
-    """Records stay the same, the history is deleted, and new revisions begin after the gap."""
+def test_advance_skips_revisions_and_discards_the_history() -> None:
+    """Records are unchanged, and new revisions start after the gap, even in a restored copy."""
     keyspace = Keyspace()
     for index in range(20):
         keyspace.commit([(f"k{index % 7}", b"v%d" % index, 0), ("often", b"%d" % index, 0)])
@@ -577,8 +581,8 @@ def test_revisions_can_be_skipped() -> None:
 
 
 @pytest.mark.parametrize("breakable", [False, True])
-def test_no_revision_is_skipped_while_one_is_pinned(breakable: bool) -> None:
-    """The pinned revision would be lost, so it is an error."""
+def test_advance_raises_while_a_revision_is_pinned(breakable: bool) -> None:
+    """The pinned revision would be lost."""
     keyspace = Keyspace()
     keyspace.put("a", b"1")
     pin = keyspace.pin(breakable=breakable)
@@ -588,8 +592,8 @@ def test_no_revision_is_skipped_while_one_is_pinned(breakable: bool) -> None:
     assert 11 == keyspace.advance(10)
 
 
-def test_the_versions_of_a_key_are_listed() -> None:
-    """The newest first, with tombstones, and the one that the oldest change in memory has replaced."""
+def test_the_versions_of_a_key_are_listed_newest_first() -> None:
+    """The list includes tombstones, and the version that the oldest retained change replaced."""
     keyspace = Keyspace()
     for value in (b"1", b"2", None, b"3"):
         keyspace.commit([("a", value, 0), ("b", b"", 0)])

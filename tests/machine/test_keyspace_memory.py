@@ -1,4 +1,4 @@
-"""Keys and changes take the memory that docs/watches.md states and limits assume, or less."""
+"""Keys and changes use no more memory than docs/watches.md states and the limits assume."""
 
 from __future__ import annotations
 
@@ -42,8 +42,9 @@ def traced_bytes() -> int:
 @pytest.mark.slow
 @pytest.mark.usefixtures("traced")
 def test_keys_and_changes_use_the_documented_memory() -> None:
-    """A key takes its characters, its value and KEY_BYTES at most, and a retained change CHANGE_BYTES more. They take
-    at least half of that, so that limits in bytes are not reached far too early."""
+    """A key uses at most its length, its value's length and KEY_BYTES. A retained change uses CHANGE_BYTES in place of
+    KEY_BYTES. Both use at least half of that estimate, so that byte limits are not reached far too early.
+    """
     before = traced_bytes()
     keyspace = Keyspace()
     put_all(keyspace)

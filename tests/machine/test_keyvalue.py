@@ -52,8 +52,8 @@ class Map:
         return self.machine.keyspace.revision
 
 
-def test_put() -> None:
-    """Each put takes a revision. The record has the version, and the first and the last revision."""
+def test_put_creates_a_revision_and_increments_the_version() -> None:
+    """The record holds the key's create revision, mod revision, version and lease."""
     kv = Map()
 
     assert [1, 2, 3] == [
@@ -63,8 +63,8 @@ def test_put() -> None:
     assert (cbor(3), 1, 3, 2, 9) == kv.held("a")
 
 
-def test_delete() -> None:
-    """Deleting a missing key takes no revision. The version of a key that is put again begins at 1."""
+def test_delete_creates_a_revision_only_if_the_key_exists() -> None:
+    """A key that is put again restarts at version 1."""
     kv = Map({"a": 1})
 
     assert (1, False) == commands.decode_outcome_result(kv.run(commands.encode_delete(b"b")))
@@ -74,8 +74,8 @@ def test_delete() -> None:
     assert (cbor(2), 3, 3, 1, 0) == kv.held("a")
 
 
-def test_update() -> None:
-    """All keys are put at one revision. An empty update takes none."""
+def test_update_puts_all_keys_at_one_revision() -> None:
+    """An empty update creates no revision."""
     kv = Map({"a": 1})
 
     assert 1 == commands.decode_put_result(kv.run(commands.encode_update({})))
@@ -84,8 +84,8 @@ def test_update() -> None:
     assert [(cbor(2), 1, 2, 2, 4), (cbor(3), 2, 2, 1, 4)] == [kv.held("a"), kv.held("b")]
 
 
-def test_delete_prefix() -> None:
-    """In key order up to the limit, at one revision. The result has the number of keys, and whether more are left."""
+def test_delete_prefix_deletes_keys_up_to_its_limit_at_one_revision() -> None:
+    """The result reports how many keys were deleted, and whether any remain."""
     kv = Map({"a": 0, "b/1": 1, "b/2": 2, "b/3": 3, "c": 4})
     steps = [commands.decode_delete_prefix_result(kv.run(commands.encode_delete_prefix(b"b/", 2))) for _ in range(3)]
 
@@ -94,16 +94,15 @@ def test_delete_prefix() -> None:
     assert (8, 2, False) == commands.decode_delete_prefix_result(kv.run(commands.encode_delete_prefix(b"", 2)))
 
 
-def test_pop() -> None:
-    """It returns the old value, and takes a revision only if there was one."""
+def test_pop_returns_the_old_value_and_creates_a_revision_only_if_the_key_exists() -> None:
     kv = Map({"a": [1]})
 
     assert (2, cbor([1])) == commands.decode_old_value_result(kv.run(commands.encode_pop(b"a")))
     assert (2, None) == commands.decode_old_value_result(kv.run(commands.encode_pop(b"a")))
 
 
-def test_setdefault() -> None:
-    """It sets a missing key, and returns the present value of an existing one, also if that is None."""
+def test_setdefault_sets_only_a_missing_key() -> None:
+    """For an existing key it returns the current value, even if that is None."""
     kv = Map({"none": None})
 
     assert (1, cbor(None)) == commands.decode_old_value_result(kv.run(commands.encode_setdefault(b"none", cbor(5))))
@@ -112,8 +111,8 @@ def test_setdefault() -> None:
     assert (cbor(5), 2, 2, 1, 3) == kv.held("a")
 
 
-def test_increment() -> None:
-    """A missing key counts as 0, the sum is unbounded, and the key keeps its lease."""
+def test_increment_treats_a_missing_key_as_zero_and_keeps_the_lease() -> None:
+    """The sum may exceed 64 bits."""
     kv = Map()
     kv.run(commands.encode_put(b"leased", cbor(2**64), 7))
 
@@ -156,10 +155,10 @@ def test_increment_of_a_non_integer_is_refused(stored: object, by: object, reaso
         ({}, None, cbor(None), {"k": None}),
     ],
 )
-def test_compare_and_set(
+def test_compare_and_set_writes_only_if_the_expected_value_matches(
     before: dict[str, object], expected: bytes | None, value: bytes | None, after: dict[str, object] | None
 ) -> None:
-    """It sets or deletes the key if the expected value is equal in Python. ABSENT equals only a missing key."""
+    """It can set or delete the key. Values are compared as in Python, and ABSENT matches only a missing key."""
     kv = Map(before)
     revision = len(before) + (after is not None)
     result = commands.decode_outcome_result(kv.run(commands.encode_compare_and_set(b"k", expected, value)))
@@ -168,8 +167,7 @@ def test_compare_and_set(
     assert (before if after is None else after) == kv.contents
 
 
-def test_compare_absent_and_set_absent() -> None:
-    """This succeeds, changes nothing, and takes no revision."""
+def test_compare_and_set_from_absent_to_absent_succeeds_without_a_revision() -> None:
     kv = Map()
 
     assert (0, True) == commands.decode_outcome_result(kv.run(commands.encode_compare_and_set(b"k", None, None)))
@@ -179,16 +177,16 @@ def test_compare_absent_and_set_absent() -> None:
     ("key", "revision", "done"),
     [(b"a", 1, True), (b"a", 0, False), (b"a", 2, False), (b"b", 0, True), (b"b", 1, False)],
 )
-def test_replace(key: bytes, revision: int, done: bool) -> None:
-    """It sets a key that has not changed since the revision. Revision 0 stands for a missing key."""
+def test_replace_writes_only_if_the_mod_revision_matches(key: bytes, revision: int, done: bool) -> None:
+    """Revision 0 stands for a missing key."""
     kv = Map({"a": 1})
 
     assert (1 + done, done) == commands.decode_outcome_result(kv.run(commands.encode_replace(key, cbor(2), revision)))
     assert {"a": 1} | ({key.decode(): 2} if done else {}) == kv.contents
 
 
-def test_compact() -> None:
-    """It raises the floor and returns it, takes no revision, and may be repeated."""
+def test_compact_raises_the_floor_without_creating_a_revision() -> None:
+    """It returns the floor, which never decreases or exceeds the current revision."""
     kv = Map({"a": 1, "b": 2, "c": 3})
     floors = [commands.decode_compact_result(kv.run(commands.encode_compact(floor))) for floor in (2, 1, 2, 99)]
 
@@ -212,8 +210,8 @@ GOOD = [
 
 
 @pytest.mark.parametrize("command", GOOD, ids=lambda command: commands.Operation(command[0]).name)
-def test_every_truncation_is_refused(command: bytes) -> None:
-    """A truncated command fails, or is another valid command. It never raises an exception."""
+def test_a_truncated_command_never_raises(command: bytes) -> None:
+    """It returns FAILED, unless it ends in a value that is stored without being decoded."""
     for end in range(len(command)):
         kv = Map({"a": "x", "n": 1})
         result = kv.machine.execute(command[:end], 0)
@@ -227,8 +225,7 @@ def test_every_truncation_is_refused(command: bytes) -> None:
 @pytest.mark.portable
 @settings(max_examples=300)
 @given(st.sampled_from(GOOD), st.data())
-def test_garbage_never_raises(command: bytes, data: st.DataObject) -> None:
-    """Any bytes have a result, and a rejected command does not change the map."""
+def test_a_corrupted_command_never_raises_and_changes_nothing_if_rejected(command: bytes, data: st.DataObject) -> None:
     noise = bytearray(command)
     for _ in range(data.draw(st.integers(1, 3))):
         noise[data.draw(st.integers(0, len(noise) - 1))] = data.draw(st.integers(0, 255))
@@ -260,7 +257,7 @@ def test_refusals_have_a_reason(command: bytes, reason: str) -> None:
     assert reason in Map({"a": "x", "n": 1}).refusal(command)
 
 
-def test_update_names_no_key_twice() -> None:
+def test_an_update_with_a_duplicate_key_is_rejected() -> None:
     """Two changes of one key at one revision would have no order."""
     twice = bytearray(commands.encode_update({b"a": cbor(1), b"b": cbor(2)}))
     twice[twice.rindex(b"b")] = ord("a")
@@ -272,8 +269,7 @@ def test_update_names_no_key_twice() -> None:
     ("key", "error"),
     [(1, EncodingError), (b"a", EncodingError), ("\ud800", EncodingError), ("ü" * 6, ValueTooLargeError)],
 )
-def test_keys_are_short_strings(key: Any, error: type[Exception]) -> None:
-    """Keys are UTF-8 with a limited length."""
+def test_keys_must_be_valid_strings_within_the_utf8_length_limit(key: Any, error: type[Exception]) -> None:
     assert "ü".encode() * 5 == commands.encode_key("ü" * 5, 10)
     with pytest.raises(error):
         commands.encode_key(key, 10)
@@ -296,8 +292,7 @@ def test_snapshot_carries_the_history() -> None:
         assert list(kv.machine.keyspace.scan(revision=revision)) == list(other.keyspace.scan(revision=revision))
 
 
-def test_snapshot_is_not_disturbed() -> None:
-    """It has the state of the call, whatever is written, deleted or compacted before it is read."""
+def test_a_snapshot_is_isolated_from_later_writes_and_compactions() -> None:
     kv = Map({f"k{index:04}": index for index in range(800)})
     kv.run(commands.encode_compact(400))
     expected = list(kv.machine.snapshot())
@@ -316,8 +311,7 @@ def test_snapshot_is_not_disturbed() -> None:
 
 
 @pytest.mark.parametrize("damage", ["missing", "repeated", "truncated", "version", "head"])
-def test_a_broken_snapshot_changes_nothing(damage: str) -> None:
-    """If any chunk is invalid, the map keeps its state."""
+def test_restoring_an_invalid_snapshot_raises_and_changes_nothing(damage: str) -> None:
     kv = Map({f"k{index:04}": index for index in range(300)})
     kv.run(commands.encode_compact(200))
     chunks = list(kv.machine.snapshot())

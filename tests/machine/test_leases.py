@@ -1,5 +1,4 @@
-"""The table of leases and the keys attached to them: the effects of commands. No record names a lease that does not
-exist."""
+"""The effects of commands on leases and their attached keys. No record ever refers to a lease that does not exist."""
 
 from __future__ import annotations
 
@@ -64,8 +63,8 @@ def keys(replica: Replica) -> list[str]:
 # -- commands ----------------------------------------------------------------------------------------------------------
 
 
-def test_ids_are_never_granted_twice() -> None:
-    """Ids ascend, also after a lease has ended and across a snapshot. A grant takes no revision."""
+def test_lease_ids_are_never_granted_twice() -> None:
+    """Ids keep increasing after a revocation and across a snapshot. A grant does not create a revision."""
     replica = upgraded()
     assert [1, 2] == [grant(replica), grant(replica)]
     revoke(replica, 2)
@@ -76,7 +75,7 @@ def test_ids_are_never_granted_twice() -> None:
 
 
 def test_ids_that_a_lost_log_may_have_granted_are_skipped() -> None:
-    """A replica that begins a new log skips ids and revisions, because holders of the lost leases may still run."""
+    """A replica that starts a new log skips lease ids, because holders of the lost leases may still be running."""
     replica = upgraded()
     grant(replica)
     replica.advance(1000)
@@ -99,16 +98,14 @@ def test_revoking_a_lease_deletes_its_keys() -> None:
     assert [("a", first), ("c", first)] == [(key, lease_of(record)) for key, record, _ in changes]
 
 
-def test_revoking_an_empty_lease_takes_no_revision() -> None:
-    """The map has not changed."""
+def test_revoking_an_empty_lease_creates_no_revision() -> None:
     replica = upgraded()
     lease = grant(replica)
     assert (0, 0, False) == revoke(replica, lease)
     assert {} == replica.map.leases.table
 
 
-def test_a_lease_that_is_not_there_is_answered_as_such() -> None:
-    """Every command that names a missing lease changes nothing, and returns NO_LEASE with a reason."""
+def test_a_command_with_a_missing_lease_is_rejected_and_changes_nothing() -> None:
     replica = upgraded()
     gone = grant(replica)
     revoke(replica, gone)
@@ -130,8 +127,8 @@ def test_a_lease_that_is_not_there_is_answered_as_such() -> None:
     assert (revision, ["there"]) == (replica.keyspace.revision, keys(replica))
 
 
-def test_a_compare_that_fails_does_not_look_at_the_lease() -> None:
-    """If the comparison is false, a missing lease is not an error, because nothing would have been put."""
+def test_a_failed_comparison_does_not_check_the_lease() -> None:
+    """A missing lease is not an error here, because nothing would have been written."""
     replica = upgraded()
     put(replica, b"key", 0)
     for payload in (
@@ -142,7 +139,7 @@ def test_a_compare_that_fails_does_not_look_at_the_lease() -> None:
 
 
 def test_a_conditional_delete_is_not_recorded_as_an_expiry() -> None:
-    """If a compare-and-set deletes the key, it is recorded as a delete, not as the end of a lease."""
+    """The tombstone of a key that a compare-and-set deletes has no lease id."""
     replica = upgraded()
     lease = grant(replica)
     put(replica, b"key", lease)
@@ -151,9 +148,10 @@ def test_a_conditional_delete_is_not_recorded_as_an_expiry() -> None:
     assert 0 == lease_of(tombstone)
 
 
-def test_attach_and_detach_keep_the_value() -> None:
-    """The value stays, and the version grows. Attaching to the same lease changes nothing, and a missing key is not
-    attached."""
+def test_attach_and_detach_change_the_lease_of_an_existing_key() -> None:
+    """Each creates a revision. Attaching a key to its current lease changes nothing, and a missing key cannot be
+    attached.
+    """
     replica = upgraded()
     lease = grant(replica)
     put(replica, b"key", 0)
@@ -166,9 +164,10 @@ def test_attach_and_detach_keep_the_value() -> None:
     assert ["key"] == keys(replica)
 
 
-def test_a_large_lease_ends_in_several_commands() -> None:
-    """Keys are deleted in order. From the first command on, no key can be attached, but remaining keys can be changed
-    or detached."""
+def test_revoking_a_lease_with_many_keys_takes_several_commands() -> None:
+    """Keys are deleted in order. After the first command no key can be attached, but the remaining keys can still be
+    detached.
+    """
     replica = upgraded(Limits(operations=3))
     lease = grant(replica)
     for number in range(8):
@@ -184,8 +183,7 @@ def test_a_large_lease_ends_in_several_commands() -> None:
     assert (set(), {}) == (replica.map.leases.ending, replica.map.leases.table)
 
 
-def test_leases_have_a_limit() -> None:
-    """One more lease gives OVER_LIMIT, until another one has ended."""
+def test_a_grant_over_the_lease_limit_is_rejected_until_a_lease_is_revoked() -> None:
     replica = upgraded(Limits(leases=2))
     grant(replica)
     grant(replica)
@@ -206,8 +204,7 @@ def test_leases_have_a_limit() -> None:
         commands.encode_attach(b"key", 1) + b"?",
     ],
 )
-def test_a_malformed_command_fails(payload: bytes) -> None:
-    """Any bytes have a result, and nothing is changed."""
+def test_a_malformed_lease_command_fails_and_changes_nothing(payload: bytes) -> None:
     replica = upgraded()
     grant(replica)
     put(replica, b"key", 1)
@@ -216,8 +213,8 @@ def test_a_malformed_command_fails(payload: bytes) -> None:
     assert ["key"] == replica.keyspace.attachments.keys(1)
 
 
-def test_before_the_upgrade_there_are_no_leases() -> None:
-    """Lease commands are rejected, so that a replica of an older version has the same state."""
+def test_lease_commands_are_rejected_before_the_upgrade() -> None:
+    """This keeps the state identical to that of a replica that runs an older version."""
     replica = Replica()
     for payload in (commands.encode_grant(1000), commands.encode_revoke(1), commands.encode_attach(b"key", 0)):
         result = run(replica, payload)
@@ -228,8 +225,8 @@ def test_before_the_upgrade_there_are_no_leases() -> None:
 # -- chosen ids --------------------------------------------------------------------------------------------------------
 
 
-def test_an_id_can_be_chosen_unless_a_lease_has_it() -> None:
-    """If a lease has the id, nothing changes. After that lease has ended, the id can be chosen again."""
+def test_a_lease_id_can_be_chosen_unless_it_is_in_use() -> None:
+    """The id can be chosen again once its lease is revoked."""
     replica = upgraded()
     assert 1 == grant(replica)
     assert [True, False, False] == [choose(replica, lease) for lease in (77, 77, 1)]
@@ -252,13 +249,13 @@ def test_granted_ids_never_collide_with_chosen_ids() -> None:
 
 
 def test_the_largest_ids_can_be_chosen_from_version_3_on() -> None:
-    """Members that know version 2 only refuse them."""
+    """Members that support only version 2 reject them."""
     assert ResultStatus.FAILED == run(upgraded(version=2), commands.encode_grant_chosen(ID_MAX + 1, 1000))[0]
     assert all(choose(upgraded(version=3), lease) for lease in (ID_MAX + 1, 2**64 - 1))
 
 
 def test_a_late_revocation_spares_a_new_lease_with_the_same_id() -> None:
-    """The leader revokes by number. A command that comes late does not end the next lease with the same id."""
+    """The leader revokes a lease by its number, which is never reused, rather than by its id."""
     replica = upgraded()
     choose(replica, 77)
     number = replica.map.leases.number_of(77)
@@ -269,8 +266,7 @@ def test_a_late_revocation_spares_a_new_lease_with_the_same_id() -> None:
     assert [77] == list(replica.map.leases.table)
 
 
-def test_chosen_ids_count_as_leases() -> None:
-    """The limit of leases and the check of the time to live apply to them, too."""
+def test_leases_with_chosen_ids_obey_the_lease_limit_and_the_ttl_check() -> None:
     replica = upgraded(Limits(leases=1))
     assert ResultStatus.FAILED == run(replica, commands.encode_grant_chosen(77, 0))[0]
     assert choose(replica, 77)
@@ -279,14 +275,13 @@ def test_chosen_ids_count_as_leases() -> None:
 
 
 def test_ids_cannot_be_chosen_before_version_2() -> None:
-    """The command has no effect before the UPGRADE to version 2."""
     result = run(upgraded(version=1), commands.encode_grant_chosen(77, 1000))
     assert ResultStatus.FAILED == result[0]
     assert b"upgrade this cluster" in result
 
 
-def test_snapshots_have_numbers_only_while_there_are_chosen_ids() -> None:
-    """A restored replica continues alike. Without such leases the section has its first format again."""
+def test_snapshots_store_lease_numbers_only_while_chosen_ids_exist() -> None:
+    """A restored replica goes on to grant the same ids. Without chosen ids, the lease section reverts to format 1."""
     replica = upgraded()
     grant(replica)
     choose(replica, 77)
@@ -307,7 +302,7 @@ def test_snapshots_have_numbers_only_while_there_are_chosen_ids() -> None:
 
 
 def test_a_snapshot_has_the_leases_at_the_time_of_the_call() -> None:
-    """It has the leases at the time of the call. 10,000 leases take several chunks."""
+    """Ten thousand leases span several chunks."""
     leases = Leases()
     for _ in range(10_000):
         leases.grant(7)
@@ -339,7 +334,6 @@ def test_a_snapshot_has_the_leases_at_the_time_of_the_call() -> None:
     ids=["empty", "of another format", "cut off", "a lease that was not granted yet", "a number that was not"],
 )
 def test_an_invalid_lease_table_is_rejected(chunks: list[bytes]) -> None:
-    """Invalid chunks raise InternalError, and restore nothing."""
     restorer = LeasesRestorer()
     with pytest.raises(InternalError):  # noqa: PT012  # whichever step sees it
         for chunk in chunks:

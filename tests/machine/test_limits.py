@@ -1,5 +1,6 @@
-"""The limits of the map, against a model that adds up sizes: a change is rejected only if it grows the map beyond a
-limit."""
+"""The map's limits, checked against a model that sums sizes. A write is rejected only if it grows the map beyond a
+limit.
+"""
 
 from __future__ import annotations
 

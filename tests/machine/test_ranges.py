@@ -26,10 +26,10 @@ def sorted_keys() -> SortedKeys:
     reverse=st.booleans(),
     limit=st.integers(0, 12),
 )
-def test_select_is_a_filter(
+def test_select_matches_a_brute_force_filter(
     start: str, stop: str | None, prefix: str, after: str | None, reverse: bool, limit: int
 ) -> None:
-    """The selection equals a filter over all keys: start <= key < stop, the prefix, and after ``after``."""
+    """The filter applies start <= key < stop, the prefix and ``after`` to every key."""
     wanted = KeyRange(start, stop, prefix)
     inside = [key for key in KEYS if key >= start and (stop is None or key < stop) and key.startswith(prefix)]
     assert inside == [key for key in KEYS if key in wanted]
@@ -43,6 +43,6 @@ def test_select_is_a_filter(
 
 
 @pytest.mark.parametrize("prefix", ["\U0010ffff", "\U0010ffff\U0010ffff"])
-def test_the_last_prefix_has_no_end(prefix: str) -> None:
-    """No string sorts after all strings that begin with the last code point."""
+def test_a_prefix_of_maximum_code_points_has_no_upper_bound(prefix: str) -> None:
+    """No string sorts after all the strings that start with such a prefix."""
     assert KeyRange(prefix=prefix).stop is None

@@ -137,7 +137,7 @@ def chunks_of(replica: Replica) -> list[bytes]:
 @settings(max_examples=100)
 @given(log=some_log(60), data=st.data())
 def test_equal_logs_make_equal_replicas(log: list[bytes], data: st.DataObject) -> None:
-    """Replicas are equal byte for byte, whether they were restored in between, had pins, or trimmed at once."""
+    """Replicas are identical byte for byte, even if they were restored midway, held pins, or trimmed eagerly."""
     plain, restored, pinned, trimmed = (Replica(Tally()) for _ in range(4))
     restore_at = data.draw(st.integers(0, len(log)))
     pins, scans = [], []
@@ -165,8 +165,9 @@ def test_equal_logs_make_equal_replicas(log: list[bytes], data: st.DataObject) -
 @settings(max_examples=60)
 @given(log=some_log(40), data=st.data())
 def test_a_snapshot_has_the_state_at_the_time_of_the_call(log: list[bytes], data: st.DataObject) -> None:
-    """Position, sessions, map and custom machine are those of the call, whatever is applied before the chunks are
-    read."""
+    """Commands that are applied while the chunks are read do not affect its position, sessions, map or custom state
+    machine.
+    """
     replica = Replica(Tally())
     when = data.draw(st.integers(0, len(log)))
     replica.apply_many(log[:when])
@@ -182,8 +183,7 @@ def test_a_snapshot_has_the_state_at_the_time_of_the_call(log: list[bytes], data
 @pytest.mark.portable
 @settings(max_examples=300)
 @given(st.binary(max_size=80) | st.binary(max_size=40).map(lambda tail: b"\x01\x01\0\0" + b"\0" * 24 + tail))
-def test_garbage_has_a_result(command: bytes) -> None:
-    """Any bytes take a position and have a status, and the next command is applied."""
+def test_arbitrary_bytes_get_a_result_and_advance_the_position(command: bytes) -> None:
     replica = Replica()
     result = replica.apply(command)
 
@@ -228,8 +228,8 @@ def test_a_repeated_command_is_applied_once() -> None:
     assert session == replica.sessions.find(77, "node")
 
 
-def test_a_failure_is_recorded_too() -> None:
-    """A repeated command that has failed gets the same result, even if it would succeed now."""
+def test_a_duplicate_of_a_failed_command_gets_the_cached_failure() -> None:
+    """This holds even if the command would succeed now."""
     replica = Replica()
     session = int.from_bytes(replica.apply(REGISTER)[1:], "big")
     replica.apply(put("a", "text"))
@@ -241,9 +241,10 @@ def test_a_failure_is_recorded_too() -> None:
     assert failure == replica.apply(increment)
 
 
-def test_a_custom_machine_beside_the_map() -> None:
-    """It gets positions of the log. If it raises, the result has only the type of the exception. Its results must be
-    bytes."""
+def test_a_custom_state_machine_gets_log_positions_and_its_errors_become_results() -> None:
+    """The result names only the exception's type. Returning something other than bytes is also an error. A MemoryError
+    propagates.
+    """
     machine = Tally()
     replica = Replica(machine)
     results = replica.apply_many([custom(b"x"), put("a", 1), custom(b"raise"), custom(b"wrong"), custom(b"y")])
@@ -305,16 +306,16 @@ def test_a_restore_is_all_or_nothing() -> None:
 
 
 @pytest.mark.parametrize("begun_by", [MACHINE_UPGRADE, custom(b"x")])
-def test_a_snapshot_needs_the_machine_that_made_it(begun_by):
-    """A replica without the machine would lose its state."""
+def test_restoring_custom_state_without_a_state_machine_raises(begun_by):
+    """The replica would otherwise lose that state."""
     source = Replica(Tally())
     source.apply(begun_by)
     with pytest.raises(UpgradeRequiredError, match="machine="):
         Replica().restore(source.snapshot())
 
 
-def test_a_machine_that_is_not_in_use_is_in_no_snapshot():
-    """Until every member has it, replicas with and without it are equal, and read each other's snapshots."""
+def test_an_inactive_state_machine_is_omitted_from_snapshots():
+    """Until every member has the state machine, replicas with and without it are equal and can exchange snapshots."""
     with_machine, without = Replica(Tally()), Replica()
     for replica in (with_machine, without):
         replica.apply_many([UPGRADE, put("a", 1)])
@@ -324,8 +325,7 @@ def test_a_machine_that_is_not_in_use_is_in_no_snapshot():
         assert with_machine.digest() == target.digest()
 
 
-def test_a_replica_without_a_machine_applies_none_of_its_commands():
-    """It stops before the first such command. Earlier commands are applied."""
+def test_a_replica_without_a_state_machine_stops_before_a_custom_command():
     replica = Replica()
     session = int.from_bytes(replica.apply(REGISTER)[1:], "big")
     before = replica.digest()
@@ -358,8 +358,7 @@ def test_a_damaged_snapshot_changes_nothing(damage: str) -> None:
     assert before == target.digest()
 
 
-def test_a_snapshot_has_empty_chunks_where_it_finds_nothing() -> None:
-    """While it skips ten thousand newer keys, it yields empty chunks."""
+def test_a_snapshot_can_yield_empty_chunks_while_it_skips_newer_keys() -> None:
     replica = Replica()
     for number in range(300):
         replica.apply(put(f"a{number:05}", number))
@@ -374,8 +373,8 @@ def test_a_snapshot_has_empty_chunks_where_it_finds_nothing() -> None:
     assert chunks.count(b"") > 10_000 // 300
 
 
-def test_a_large_batch_is_applied_in_parts() -> None:
-    """A part ends after a command that changes many or large keys. Small commands share a part."""
+def test_a_large_batch_is_applied_in_slices() -> None:
+    """A slice ends after a command that changes many keys or large values. Small commands share a slice."""
     small = [put("a", number) for number in range(60)]
     updates = [
         envelope(CommandKind.MAP, commands.encode_update({b"%d/%d" % (number, key): cbor(key) for key in range(300)}))
@@ -452,7 +451,7 @@ def test_positions_and_revisions_can_be_skipped() -> None:
         assert bytes([ResultStatus.OK]) + (1005).to_bytes(8) == replica.apply(REGISTER)
 
 
-def test_a_machine_is_reset_by_a_state_from_before_its_activation():
+def test_a_snapshot_from_before_its_activation_resets_the_state_machine():
     """A quorum recovery can lose the activation, and the peers that had applied it then rejoin."""
     replica = Replica(machine := Tally())
     replica.initial_custom = []
@@ -469,7 +468,7 @@ class Versioned(Tally):
 
 
 @pytest.mark.parametrize(("version", "seen"), [(0, []), (1, [(2, b"restored")])])
-def test_an_inherited_state_gives_way_to_a_cluster_with_a_lower_version(version, seen):
+def test_a_snapshot_with_a_lower_version_replaces_state_inherited_by_a_fork(version, seen):
     parent, restored = Replica(machine := Versioned()), Replica(Tally())
     parent.apply_many([envelope(CommandKind.CLUSTER, encode_upgrade(Versions(2, 2))), *[custom(b"inherited")] * 3])
     if version:

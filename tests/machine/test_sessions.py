@@ -1,4 +1,4 @@
-"""Exactly-once: the table of sessions (thesis, section 6.3)."""
+"""The session table, which provides exactly-once semantics (thesis, section 6.3)."""
 
 from collections import Counter
 
@@ -49,8 +49,8 @@ def restored(sessions: Sessions) -> Sessions:
     return restorer.finish()
 
 
-def test_a_repeated_command_is_answered_not_executed() -> None:
-    """A known sequence number gets its first result, whatever the repeated command contains."""
+def test_a_duplicate_command_gets_the_cached_result_and_is_not_executed() -> None:
+    """Only the sequence number identifies a duplicate. Its payload is ignored."""
     client = Client()
     session = client.register()
 
@@ -61,8 +61,7 @@ def test_a_repeated_command_is_answered_not_executed() -> None:
     assert client.sessions.result(session, 4) is client.sessions.result(99, 3) is None
 
 
-def test_commands_come_in_any_order() -> None:
-    """Lower sequence numbers may come after higher ones."""
+def test_commands_may_arrive_out_of_sequence_order() -> None:
     client = Client()
     session = client.register()
     answers = [client.send(session, sequence) for sequence in (7, 0, 3, 1)]
@@ -70,8 +69,8 @@ def test_commands_come_in_any_order() -> None:
     assert [b"\x007", b"\x000", b"\x003", b"\x001"] == answers
 
 
-def test_the_mark_forgets_results_and_never_falls() -> None:
-    """An acknowledged sequence number is STALE for ever. A lower mark of a late command changes nothing."""
+def test_the_low_watermark_discards_results_and_never_moves_back() -> None:
+    """An acknowledged sequence number stays STALE, even after a delayed command with a lower watermark."""
     client = Client()
     session = client.register()
     for sequence in range(5):
@@ -87,8 +86,8 @@ def test_the_mark_forgets_results_and_never_falls() -> None:
     assert 0 == client.sessions.table[session].result_bytes
 
 
-def test_a_mark_may_leap() -> None:
-    """A mark far above all sequence numbers costs no more than the results that it drops."""
+def test_the_low_watermark_can_jump_far_ahead() -> None:
+    """The cost depends on the number of discarded results, not on the size of the jump."""
     client = Client()
     session = client.register()
     client.send(session, 0)
@@ -98,8 +97,8 @@ def test_a_mark_may_leap() -> None:
     assert 2 + len("18446744073709551615") - 1 == client.sessions.table[session].result_bytes
 
 
-def test_a_jump_of_the_mark_keeps_unacknowledged_results() -> None:
-    """The result at the mark itself is kept."""
+def test_advancing_the_low_watermark_keeps_unacknowledged_results() -> None:
+    """The result at the watermark itself is kept."""
     client = Client()
     session = client.register()
     client.send(session, 10)
@@ -110,8 +109,7 @@ def test_a_jump_of_the_mark_keeps_unacknowledged_results() -> None:
     assert {b"10": 1, b"11": 1} == client.executed
 
 
-def test_a_sequence_beyond_the_window_is_rejected() -> None:
-    """A sequence number beyond the window is rejected, until the mark rises."""
+def test_a_sequence_beyond_the_window_is_rejected_until_the_watermark_advances() -> None:
     client = Client(window=4)
     session = client.register()
 
@@ -121,9 +119,10 @@ def test_a_sequence_beyond_the_window_is_rejected() -> None:
     assert {b"3": 1, b"4": 1} == client.executed
 
 
-def test_the_bytes_of_results_are_bounded() -> None:
-    """If a client keeps too many large results, its commands are rejected until it acknowledges some, which the same
-    command may do."""
+def test_the_size_of_cached_results_is_bounded() -> None:
+    """Above the limit, a client's new commands are rejected until it acknowledges some results. The new command can
+    carry that acknowledgement.
+    """
     client = Client(result_bytes_max=1000)
     session = client.register()
     client.send(session, 0, payload=b"x" * 600)
@@ -134,7 +133,7 @@ def test_the_bytes_of_results_are_bounded() -> None:
     assert b"\x002" == client.send(session, 2, below=1)
 
 
-def test_the_command_at_the_mark_is_always_executed() -> None:
+def test_the_command_at_the_low_watermark_is_always_executed() -> None:
     """Otherwise, a client that waits for its result could never acknowledge anything."""
     client = Client(result_bytes_max=1000)
     session = client.register()
@@ -145,8 +144,7 @@ def test_the_command_at_the_mark_is_always_executed() -> None:
     assert b"\x001" == client.send(session, 1, below=1)
 
 
-def test_an_unknown_session_is_never_executed() -> None:
-    """Commands of a session that was never registered, or was evicted, are rejected."""
+def test_commands_of_an_unknown_or_evicted_session_are_never_executed() -> None:
     client = Client(sessions_max=2)
     first = client.register()
 
@@ -159,7 +157,7 @@ def test_an_unknown_session_is_never_executed() -> None:
 
 
 def test_the_least_recently_used_session_is_evicted() -> None:
-    """Every command of a session counts as use, also a rejected one and a seal."""
+    """Every command counts as a use of its session, including rejected commands and seals."""
     client = Client(sessions_max=3, window=1)
     one, two, three = client.register(), client.register(), client.register()
     client.send(one, 0)
@@ -174,8 +172,8 @@ def test_the_least_recently_used_session_is_evicted() -> None:
     assert two not in client.sessions.table
 
 
-def test_a_late_duplicate_of_a_registration_restores_no_session() -> None:
-    """A repeated registration opens another session, and the id of an evicted one is never used again."""
+def test_a_duplicate_registration_does_not_revive_an_evicted_session() -> None:
+    """It opens a new session with a new id, so the evicted session's commands cannot be executed twice."""
     client = Client(sessions_max=1)
     first = client.register(nonce=5)
     client.send(first, 0)
@@ -187,7 +185,7 @@ def test_a_late_duplicate_of_a_registration_restores_no_session() -> None:
 
 
 def test_a_registration_is_found_by_its_nonce() -> None:
-    """The nonce and the node identify it. The newest one counts, also after a restore."""
+    """The lookup returns the newest session with that nonce and node id, both before and after a restore."""
     client = Client()
     client.register(nonce=5, node_id=b"a")
     newest = client.register(nonce=5, node_id=b"a")
@@ -198,8 +196,8 @@ def test_a_registration_is_found_by_its_nonce() -> None:
         assert sessions.find(6, "a") is None
 
 
-def test_a_seal_answers_with_the_result() -> None:
-    """If the command was executed, the seal returns its result. The seal may be repeated."""
+def test_sealing_an_executed_command_returns_its_result() -> None:
+    """Sealing it again returns the same result."""
     client = Client()
     session = client.register()
     client.send(session, 2)
@@ -217,8 +215,10 @@ def test_a_sealed_command_is_never_executed() -> None:
     assert {b"1": 1} == client.executed
 
 
-def test_a_seal_outside_of_the_window() -> None:
-    """Below the mark, the client had the result. Above the window, nothing can be kept, so the seal is rejected."""
+def test_a_seal_outside_the_window_is_rejected() -> None:
+    """Below the low watermark, the client already had the result. Above the window, there is no room to record the
+    seal.
+    """
     client = Client(window=4)
     session = client.register()
 
@@ -227,8 +227,7 @@ def test_a_seal_outside_of_the_window() -> None:
     assert b"\x004" == client.send(session, 4)
 
 
-def test_a_snapshot_is_not_disturbed() -> None:
-    """It has the table at the time of the call, though commands are applied before it is read."""
+def test_a_snapshot_is_isolated_from_later_commands() -> None:
     client = Client()
     session = client.register()
     client.send(session, 0)
@@ -253,7 +252,7 @@ def test_a_snapshot_is_not_disturbed() -> None:
     ),
     st.integers(0, 60),
 )
-def test_a_restored_table_gives_the_same_answers(steps: list[tuple[str, int, int, int]], when: int) -> None:
+def test_a_restored_table_gives_the_same_results(steps: list[tuple[str, int, int, int]], when: int) -> None:
     """Results, evictions and snapshots are functions of the log, with or without a restore in between."""
     one, other = (Client(sessions_max=3, window=6, result_bytes_max=6) for _ in range(2))
     for index, (step, session, sequence, below) in enumerate(steps):
@@ -277,8 +276,7 @@ def test_a_restored_table_gives_the_same_answers(steps: list[tuple[str, int, int
     "chunks",
     [[], [b""], [b"\x02" + b"\0" * 16], [b"\x01" + b"\0" * 16, b"\x07"], [b"\x01" + b"\0" * 16, b"\x01" + b"\0" * 12]],
 )
-def test_a_broken_snapshot_is_rejected(chunks: list[bytes]) -> None:
-    """Invalid chunks raise InternalError."""
+def test_an_invalid_snapshot_raises_internal_error(chunks: list[bytes]) -> None:
     restorer = SessionsRestorer()
 
     def restore() -> None:

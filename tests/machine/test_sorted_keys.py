@@ -1,4 +1,4 @@
-"""The sorted set of keys against SortedList, with small blocks and shelves that split and join often."""
+"""SortedKeys compared with SortedList, using small blocks and pages that split and merge often."""
 
 from __future__ import annotations
 
@@ -137,7 +137,6 @@ TestSortedKeysComparison = SortedKeysComparison.TestCase
 @settings(max_examples=20)
 @given(st.integers(0, 300), st.randoms(use_true_random=False))
 def test_blocks_are_merged_when_keys_are_removed(count: int, randomness: random.Random) -> None:
-    """Blocks are joined when keys are removed, and an empty set has none."""
     keys = SortedKeys()
     names = [f"{number:04}" for number in range(count)]
     randomness.shuffle(names)
@@ -152,8 +151,8 @@ def test_blocks_are_merged_when_keys_are_removed(count: int, randomness: random.
     assert ([], 0, 1) == (list(keys), len(keys), len(keys._pages))
 
 
-def test_keys_are_freed_one_shelf_at_a_time() -> None:
-    """When all shelves are freed, it is an ordinary empty set."""
+def test_keys_are_freed_one_page_at_a_time() -> None:
+    """Once all pages are freed, the set is empty and still usable."""
     keys = SortedKeys()
     for number in range(200):
         keys.add(f"{number:04}")

@@ -105,8 +105,9 @@ def contents(kv: KeyValueMachine) -> dict[str, Any]:
     ],
 )
 def test_values_compare_as_in_python(held: object, relation: str, operand: object, expected: bool) -> None:
-    """Values are decoded first, whatever the application's decimal context is. If Python has no order, ``<`` and ``>``
-    are false."""
+    """Values are decoded first, and the application's decimal context has no effect. If Python cannot order two values,
+    both ``<`` and ``>`` are false.
+    """
     names = {"==": Relation.EQUAL, "!=": Relation.NOT_EQUAL, "<": Relation.LESS, ">": Relation.GREATER}
     kv = machine({"key": held})
     comparison = Comparison(Target.VALUE, "key", names[relation], cbor(operand))
@@ -119,8 +120,7 @@ def test_values_compare_as_in_python(held: object, relation: str, operand: objec
     ("target", "number"),
     [(Target.VERSION, 2), (Target.CREATE_REVISION, 1), (Target.MOD_REVISION, 3), (Target.LEASE, LEASE)],
 )
-def test_numbers_compare_as_numbers(target: Target, number: int) -> None:
-    """Revisions, version and lease are compared as numbers."""
+def test_revisions_versions_and_lease_ids_compare_numerically(target: Target, number: int) -> None:
     kv = machine({"key": 1, "other": 2})
     kv.apply(0, commands.encode_put(b"key", cbor(3), LEASE))
     for relation, expected in (
@@ -166,7 +166,7 @@ def test_a_missing_key_compares_as_absent() -> None:
         (KeyRange(start="b", stop="a"), Relation.EQUAL, 0, True),
     ],
 )
-def test_a_range_holds_if_each_of_its_keys_does(
+def test_a_range_comparison_holds_if_it_holds_for_every_key(
     keys: KeyRange, relation: Relation, operand: int, expected: bool
 ) -> None:
     """A range without keys is compared as one missing key, as in etcd."""
@@ -174,9 +174,8 @@ def test_a_range_holds_if_each_of_its_keys_does(
     assert expected == holds(kv, Comparison(Target.CREATE_REVISION, keys, relation, operand))
 
 
-def test_a_change_in_a_range_fails_its_comparison() -> None:
-    """Puts and deletes in the range make the comparison false, and so does a revision below the floor of the
-    history."""
+def test_an_unchanged_comparison_fails_after_a_put_or_delete_in_its_range() -> None:
+    """It also fails if its revision has been compacted."""
     kv = machine({"a": 1, "b": 2, "c": 3})
     kv.apply(0, commands.encode_delete(b"b"))
 
@@ -197,7 +196,7 @@ def test_a_change_in_a_range_fails_its_comparison() -> None:
 
 
 def test_all_comparisons_must_hold() -> None:
-    """If one is false, the other list of steps is done."""
+    """If any is false, the ``otherwise`` branch runs."""
     kv = machine({"a": 1})
     true, false = (Comparison(Target.VALUE, "a", Relation.EQUAL, cbor(each)) for each in (1, 2))
     for compares, expected in (([], True), ([true], True), ([true, false], False), ([false, true], False)):
@@ -209,7 +208,9 @@ def test_all_comparisons_must_hold() -> None:
 
 
 def test_all_changes_share_one_revision() -> None:
-    """Records are as after single commands. A transaction without changes takes no revision."""
+    """The records match those that single commands would write. A transaction that changes nothing creates no
+    revision.
+    """
     kv = machine({"a": 1, "b": 2})
     revision, result = run(kv, RawTxn([], [Put("a", cbor(3), LEASE), Delete("b"), Put("c", cbor(4), 0)], []))
     assert (3, [None, 1, None]) == (revision, result.results)
@@ -240,8 +241,8 @@ def test_reads_see_what_was_written_before_them() -> None:
     assert {"a": 9, "c": 3} == contents(kv)
 
 
-def test_nested_transactions_compare_the_state_before() -> None:
-    """Comparisons ignore the writes of the outer transaction, as in etcd. Reads include them."""
+def test_nested_comparisons_see_the_state_before_the_outer_transaction() -> None:
+    """This matches etcd. Nested reads do see the outer transaction's writes."""
     kv = machine({"a": 1})
     inner = RawTxn([Comparison(Target.VALUE, "a", Relation.EQUAL, cbor(1))], [Get("a")], [Put("no", cbor(1), 0)])
     _, written, nested = (None, *do(kv, Put("a", cbor(2), 0), inner))
@@ -279,7 +280,7 @@ PUT, OTHER = Put("k", cbor(1), 0), Put("k", cbor(2), 0)
         ([PUT, Get("k"), Get("k"), Delete(KeyRange(stop="k"))], None),
     ],
 )
-def test_a_key_is_put_once(steps: Sequence[Step], key: str | None) -> None:
+def test_a_transaction_that_could_write_a_key_twice_is_rejected(steps: Sequence[Step], key: str | None) -> None:
     """No branch may put a key twice, or put and delete it, because all changes have one revision."""
     for choice in (RawTxn([], steps, []), RawTxn([], [], steps)):
         assert key == written_twice(choice)
@@ -293,7 +294,9 @@ def test_a_key_is_put_once(steps: Sequence[Step], key: str | None) -> None:
 
 
 def test_operations_are_limited() -> None:
-    """Comparisons and steps of all branches count, and the keys in the ranges of the chosen branch."""
+    """The limit counts the comparisons and steps of all branches, plus the keys in the ranges of the branch
+    that runs.
+    """
     compare = Comparison(Target.VERSION, "a", Relation.EQUAL, 1)
     numbered = {f"n{number}": number for number in range(6)}
     for choice, count in (
@@ -311,8 +314,8 @@ def test_operations_are_limited() -> None:
         assert f"more than {count - 1} comparisons, steps and keys of ranges (operations_per_command_max)" in reason
 
 
-def test_answers_are_limited() -> None:
-    """Results and compared values have at most 2 MiB together. A single value may be larger."""
+def test_the_bytes_that_a_transaction_reads_are_limited() -> None:
+    """Results and compared values may total at most 2 MiB, although a single value may be larger."""
     half = b"." * (READ_BYTES_MAX // 2)
     kv = machine({"a": half, "b": half, "large": 3 * half})
     same = Comparison(Target.VALUE, "a", Relation.EQUAL, cbor(half))
@@ -337,8 +340,7 @@ def test_nesting_is_limited() -> None:
     assert "more than 16 transactions within each other" in refusal(machine(), RawTxn([], [choice], []))
 
 
-def test_limits_of_the_map_and_leases_hold() -> None:
-    """If one put is rejected, so is the whole transaction."""
+def test_a_put_over_a_limit_or_with_a_missing_lease_rejects_the_transaction() -> None:
     one, two = Put("a", cbor(1), 0), Put("b", cbor(2), 0)
     assert "keys_max" in refusal(machine(keys=1), RawTxn([], [one, two], []), ResultStatus.OVER_LIMIT)
     assert "state_bytes_max" in refusal(machine(state_bytes=400), RawTxn([], [one, two], []), ResultStatus.OVER_LIMIT)
@@ -349,8 +351,8 @@ def test_limits_of_the_map_and_leases_hold() -> None:
     assert {"a": 1} == contents(kv)
 
 
-def test_transactions_wait_for_an_upgrade() -> None:
-    """Before the UPGRADE, all replicas reject them like members that do not know them."""
+def test_transactions_are_rejected_before_the_upgrade() -> None:
+    """The result is the same as on an older member that does not support them."""
     kv = KeyValueMachine()
     assert "no operation of the map has the number 14" in refusal(kv, RawTxn([], [PUT], []))
 
@@ -391,8 +393,8 @@ choices = choices_of(plain_steps | choices_of(plain_steps | choices_of(plain_ste
 @pytest.mark.portable
 @settings(max_examples=150)
 @given(choice=choices)
-def test_every_transaction_arrives_as_it_was_sent(choice: RawTxn) -> None:
-    """Encoding and decoding return the same transaction, and the result has its structure."""
+def test_transactions_round_trip_through_their_encoding(choice: RawTxn) -> None:
+    """A successful result has one item for each step of the branch that ran."""
     data = b"...." + encode_transact(choice)
     if written_twice(choice) is None:
         assert choice == decode_transact(data, 4, 1024)[0]
@@ -422,7 +424,7 @@ def puts_twice(way: list[Any]) -> bool:
 @settings(max_examples=150)
 @given(choice=choices)
 def test_duplicate_writes_are_found_in_every_branch(choice: RawTxn) -> None:
-    """The check of a transaction finds the same keys as a search through all branches."""
+    """``written_twice`` agrees with an exhaustive search of all combinations of branches."""
     assert any(map(puts_twice, ways(choice))) == (written_twice(choice) is not None)
 
 
@@ -430,7 +432,9 @@ def test_duplicate_writes_are_found_in_every_branch(choice: RawTxn) -> None:
 @settings(max_examples=150)
 @given(choice=choices, data=st.data())
 def test_a_malformed_transaction_changes_nothing(choice: RawTxn, data: st.DataObject) -> None:
-    """Truncated, extended or damaged bytes have a result. Unless it is OK, the map keeps its state."""
+    """Truncated or extended commands always fail. A corrupted command may still be valid, but changes nothing if it is
+    rejected.
+    """
     command = bytearray(encode_transact(choice))
     damage = data.draw(st.sampled_from(["cut", "prolong", "bytes"]))
     if damage == "cut":
@@ -450,8 +454,7 @@ def test_a_malformed_transaction_changes_nothing(choice: RawTxn, data: st.DataOb
 @pytest.mark.portable
 @settings(max_examples=200)
 @given(noise=st.binary(max_size=200))
-def test_noise_is_refused(noise: bytes) -> None:
-    """Random bytes after the operation are rejected."""
+def test_random_bytes_never_raise_and_change_nothing_if_rejected(noise: bytes) -> None:
     kv = machine({"a": 1})
     before = list(kv.snapshot())
     result = kv.execute(bytes([commands.Operation.TRANSACT]) + noise, 0)
@@ -491,8 +494,8 @@ def test_refusals_have_a_reason(choice: RawTxn, old: bytes, new: bytes, reason: 
     assert reason in refusal(machine(), command.replace(old, new))
 
 
-def test_the_layout_is_fixed() -> None:
-    """The bytes are those of docs/format.md, because disks of released versions have them."""
+def test_the_binary_layout_matches_the_documented_format() -> None:
+    """The layout in docs/format.md cannot change, because released versions have written it to disk."""
     choice = RawTxn(
         [
             Comparison(Target.VALUE, "k", Relation.NOT_EQUAL, cbor(1)),

@@ -1,4 +1,4 @@
-"""The codec of values: which values are equal after decoding, which are rejected, and limits on the cost."""
+"""The value codec: which values round-trip, which are rejected, and the limits on the cost of encoding and decoding."""
 
 # ruff: noqa: DTZ001, DTZ901  # naive datetimes are what is tested
 
@@ -95,8 +95,7 @@ plain = st.recursive(
 @pytest.mark.portable
 @settings(max_examples=150)
 @given(plain)
-def test_plain_data_comes_back_equal(value: object) -> None:
-    """Values of the allowed types are equal after decoding, except for tuples and frozensets."""
+def test_plain_data_round_trips(value: object) -> None:
     stored = decode_value(encode_value(value, MIB))
 
     assert as_stored(value) == stored
@@ -135,16 +134,15 @@ def test_values_keep_their_exact_types(value: object) -> None:
     ("value", "expected"),
     [((1, (2, 3)), [1, [2, 3]]), (frozenset({1}), {1}), ({"a": (1,)}, {"a": [1]}), ([frozenset({2})], [{2}])],
 )
-def test_tuples_and_frozensets_lose_their_immutability(value: object, expected: object) -> None:
-    """Unless it must be hashable, a tuple becomes a list, and a frozenset a set."""
+def test_tuples_and_frozensets_decode_as_lists_and_sets(value: object, expected: object) -> None:
+    """This does not apply where they must be hashable."""
     found = decode_value(encode_value(value, MIB))
 
     assert expected == found
     assert type(expected) is type(found)
 
 
-def test_nan_comes_back() -> None:
-    """A float NaN and a Decimal NaN keep their types."""
+def test_float_and_decimal_nan_round_trip() -> None:
     assert math.isnan(decode_value(encode_value(math.nan, MIB)))
     assert decode_value(encode_value(D("NaN"), MIB)).is_nan()
 
@@ -160,8 +158,8 @@ def test_nan_comes_back() -> None:
     ],
     ids=lambda value: type(value).__name__,
 )  # fmt: skip
-def test_everything_else_is_refused(value: object) -> None:
-    """A type that is not in the list, or that would become another type, raises EncodingError."""
+def test_unsupported_values_raise_encoding_error(value: object) -> None:
+    """This includes subclasses of supported types, which would decode as a different type."""
     with pytest.raises(EncodingError) as caught:
         encode_value(value, MIB)
     assert not isinstance(caught.value, ValueTooLargeError)
@@ -210,7 +208,7 @@ class Record:
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_a_refusal_has_advice(value: object, words: str) -> None:
+def test_the_error_for_an_unsupported_type_suggests_a_conversion(value: object, words: str) -> None:
     """The error names the type with its module, because ``numpy.bool`` would otherwise read as ``bool``."""
     with pytest.raises(EncodingError, match=words.replace("()", r"\(\)")):
         encode_value({"within": [value]}, MIB)
@@ -222,7 +220,7 @@ def test_a_refusal_has_advice(value: object, words: str) -> None:
     ids=lambda value: repr(value)[:20],
 )
 def test_a_value_over_the_limit_is_refused(value: object) -> None:
-    """ValueTooLargeError is raised if a scalar or the whole value has too many bytes, including the heads of items."""
+    """The limit applies to the whole encoded value, including CBOR item headers."""
     with pytest.raises(ValueTooLargeError):
         encode_value(value, 100)
 
@@ -266,18 +264,17 @@ def test_a_value_that_is_far_too_large_is_refused_at_once(make: Callable[[], obj
 @settings(max_examples=300)
 @given(plain)
 def test_no_value_that_fits_is_refused(value: object) -> None:
-    """The estimate before the encoding is never larger than the encoded value."""
+    """The size estimate that precedes encoding never exceeds the encoded size."""
     data = encode_value(value, MIB)
     assert data == encode_value(value, len(data))
 
 
-def test_the_limit_is_inclusive() -> None:
-    """A value of exactly the limit is accepted."""
+def test_the_size_limit_is_inclusive() -> None:
     assert 100 == len(encode_value("x" * 98, 100))
 
 
 def test_nesting_is_limited_to_64_levels() -> None:
-    """64 nested containers are accepted, and 65 are not. Sets and keys count as lists do."""
+    """Sets and dict keys count towards the depth, just as lists do."""
     deepest: object = frozenset()
     for _ in range(DEPTH_MAX - 1):
         deepest = frozenset({deepest})
@@ -311,9 +308,10 @@ def test_a_value_that_contains_itself_is_refused() -> None:
         lambda count: {b"%d" % index: 0 for index in range(count)},
     ],
 )
-def test_keys_that_can_be_chosen_to_collide_are_bounded(make: Any) -> None:
-    """A value may have at most 1,024 dict keys other than str, and set elements other than str and bytes. The items of
-    a tuple count."""
+def test_the_number_of_keys_open_to_hash_flooding_is_limited(make: Any) -> None:
+    """A value may have at most 1,024 dict keys that are not str and set elements that are neither str nor bytes. Each
+    item of a tuple counts.
+    """
     fits = make(NON_STR_KEYS_MAX)
 
     assert fits == decode_value(encode_value(fits, MIB))
@@ -321,15 +319,15 @@ def test_keys_that_can_be_chosen_to_collide_are_bounded(make: Any) -> None:
         encode_value(make(NON_STR_KEYS_MAX + 1), MIB)
 
 
-def test_seeded_hashes_are_not_bounded() -> None:
-    """Any number of str keys, and of str and bytes elements, is allowed, because their hashes are seeded."""
+def test_the_number_of_keys_with_randomized_hashes_is_not_limited() -> None:
+    """This applies to str dict keys, and to str and bytes set elements."""
     value = [{str(index): 0 for index in range(5000)}, {b"%d" % index for index in range(5000)}]
 
     assert value == decode_value(encode_value(value, MIB))
 
 
-def test_digits_of_a_decimal_are_bounded() -> None:
-    """They are limited, because the cost of decoding grows with their square."""
+def test_a_decimal_is_limited_to_1000_digits() -> None:
+    """The cost of decoding is quadratic in the number of digits."""
     assert D("9" * 1000) == decode_value(encode_value(D("9" * 1000), MIB))
     with pytest.raises(ValueTooLargeError, match="a Decimal of more than 1000 digits"):
         encode_value(D("9" * 1001), MIB)
@@ -350,17 +348,15 @@ def test_digits_of_a_decimal_are_bounded() -> None:
     ],
     ids=lambda data: data[:12].hex(),
 )  # fmt: skip
-def test_foreign_bytes_are_refused(data: bytes) -> None:
-    """Bytes that the encoder never writes are rejected: other tags, indefinite lengths, duplicate keys, trailing
-    bytes."""
+def test_bytes_that_the_encoder_never_writes_are_rejected(data: bytes) -> None:
+    """Examples are unknown tags, indefinite lengths, duplicate keys and trailing bytes."""
     with pytest.raises(EncodingError):
         decode_value(data)
 
 
 @settings(max_examples=200)
 @given(st.binary(max_size=40))
-def test_random_bytes_decode_or_are_refused(data: bytes) -> None:
-    """Random bytes raise no other exception than EncodingError."""
+def test_random_bytes_decode_or_raise_encoding_error(data: bytes) -> None:
     with contextlib.suppress(EncodingError):
         decode_value(data)
 

@@ -1,4 +1,4 @@
-"""The state of the whole replica: versions only rise, and limits change only by commands."""
+"""Replicated cluster settings: versions never decrease, and limits change only through commands."""
 
 from __future__ import annotations
 
@@ -64,8 +64,8 @@ def put(key: str) -> bytes:
     return Envelope(CommandKind.MAP, 0, 0, 0, commands.encode_put(key.encode(), b"\x01")).encode()
 
 
-def test_versions_only_rise() -> None:
-    """A late or repeated UPGRADE with lower versions changes nothing."""
+def test_versions_never_decrease() -> None:
+    """A late or repeated UPGRADE never lowers a version, and does not activate the state machine again."""
     machine = Versioned()
     replica = Replica(machine)
     for command in (upgrade(1, 2), upgrade(0, 3), upgrade(1, 1), upgrade(1, 2)):
@@ -74,8 +74,7 @@ def test_versions_only_rise() -> None:
     assert [2, 3] == machine.told
 
 
-def test_a_machine_is_activated_between_the_commands() -> None:
-    """All replicas activate it at the position of the UPGRADE in the log."""
+def test_a_state_machine_is_activated_at_the_log_position_of_the_upgrade() -> None:
     machine = Versioned()
     custom = Envelope(CommandKind.CUSTOM, 0, 0, 0, b"x").encode()
     Replica(machine).apply_many([custom, upgrade(1, 3), custom])
@@ -92,8 +91,7 @@ def test_a_machine_is_activated_between_the_commands() -> None:
         (upgrade(1, 4), "version 4 of its StateMachine, but this peer has 3"),
     ],
 )
-def test_an_unknown_command_is_not_applied(wanted: bytes, words: str) -> None:
-    """The replica keeps its state before the unknown command, and can be saved."""
+def test_an_upgrade_to_an_unsupported_version_raises_and_changes_nothing(wanted: bytes, words: str) -> None:
     replica = Replica(Versioned())
     replica.apply_many([put("a"), upgrade(1, 2)])
     before = replica.digest()
@@ -102,8 +100,8 @@ def test_an_unknown_command_is_not_applied(wanted: bytes, words: str) -> None:
     assert (2, Versions(1, 2), before) == (replica.position, replica.cluster_settings.versions, replica.digest())
 
 
-def test_a_replica_without_a_machine_has_version_0_of_it():
-    """It stops where the machine's commands take effect, because its snapshots would lack their results."""
+def test_a_replica_without_a_state_machine_stops_at_the_upgrade_that_activates_one():
+    """If it continued, its snapshots would lack the effects of the state machine's commands."""
     replica = Replica()
     assert OK == replica.apply(upgrade(1, 0))
     with pytest.raises(UpgradeRequiredError, match="this peer has none: start this peer with the same machine="):
@@ -112,7 +110,7 @@ def test_a_replica_without_a_machine_has_version_0_of_it():
 
 
 def test_new_commands_have_no_effect_before_their_upgrade() -> None:
-    """Limits and leases have no effect before the UPGRADE, because a member may not know them."""
+    """Commands for limits and leases are rejected before the UPGRADE, because an older member may not support them."""
     replica = Replica()
     grant = Envelope(CommandKind.MAP, 0, 0, 0, commands.encode_grant(1000)).encode()
     assert UNKNOWN == replica.apply(cluster(encode_set_limits(LIMITS)))
@@ -124,8 +122,8 @@ def test_new_commands_have_no_effect_before_their_upgrade() -> None:
     assert LIMITS == replica.cluster_settings.limits
 
 
-def test_the_limit_of_operations_came_with_version_1() -> None:
-    """Before the first UPGRADE, larger commands are applied, because older members have applied them."""
+def test_the_operation_limit_applies_only_from_version_1() -> None:
+    """Before the first UPGRADE, larger commands are applied, because older members apply them too."""
     replica = Replica()
     limit = replica.cluster_settings.limits.operations
     items = {b"%d" % number: b"\x01" for number in range(limit + 1)}
@@ -152,12 +150,11 @@ def test_malformed_settings_change_nothing(payload: bytes) -> None:
 
 @pytest.mark.parametrize("payload", [b"\x03", b"\xff" * 9])
 def test_an_unknown_operation_counts_as_an_unknown_command(payload: bytes) -> None:
-    """An unknown operation has the result of an unknown command."""
     assert UNKNOWN == Replica().apply(cluster(payload))
 
 
-def test_a_lower_limit_of_sessions_evicts_at_once() -> None:
-    """The least recently used sessions are evicted. A later registration evicts one as before."""
+def test_lowering_the_session_limit_evicts_sessions_immediately() -> None:
+    """The least recently used sessions are evicted, and a later registration evicts one more."""
     replica = Replica()
     for nonce in range(5):
         replica.apply(Envelope(CommandKind.REGISTER, 0, nonce, 0, b"n").encode())
@@ -181,7 +178,7 @@ def test_delete_prefix_respects_the_replicated_limit() -> None:
 
 
 def test_snapshots_contain_versions_and_limits() -> None:
-    """Snapshots have the versions, the limits and the chain. The machine is activated before its state is restored."""
+    """They also contain the checksum of results. The state machine is activated before its state is restored."""
     source = Replica(Versioned())
     source.apply_many([upgrade(1, 2), cluster(encode_set_limits(LIMITS)), put("a")])
     machine = Versioned()
@@ -193,8 +190,7 @@ def test_snapshots_contain_versions_and_limits() -> None:
     assert target.cluster_settings is target.map.cluster_settings
 
 
-def test_a_machine_that_cannot_restore_keeps_its_version() -> None:
-    """Its state and its active version stay the same."""
+def test_a_state_machine_that_fails_to_restore_keeps_its_active_version() -> None:
     source, machine = Replica(Versioned()), Versioned()
     source.apply(upgrade(1, 3))
     target = Replica(machine)

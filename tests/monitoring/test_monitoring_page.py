@@ -53,7 +53,9 @@ def named(cell: str) -> list[str]:
 
 @pytest.mark.completeness
 def test_every_log_event_is_on_the_page() -> None:
-    """Each has its level. Operators search for these texts, so a changed one is changed here, too."""
+    """Each event is listed under its level. Operators search for these texts, so the page must change whenever one
+    does.
+    """
     listed: dict[str, set[str]] = {}
     for heading in re.findall(r"^### (.+)$", PAGE.split("\n## Log events\n")[1], re.MULTILINE):
         level = heading.split()[0].lower().removesuffix("s")
@@ -65,7 +67,7 @@ def test_every_log_event_is_on_the_page() -> None:
 
 @pytest.mark.completeness
 def test_every_metric_is_on_the_page() -> None:
-    """With its type."""
+    """Each metric is listed with its type."""
     listed = {name: kind for names, kind, _ in rows("Metrics") + rows("Job metrics") for name in named(names)}
     collector = ClusterCollector(Cluster("a"))
     endings = {"counter": "_total", "info": "_info"}
@@ -73,13 +75,13 @@ def test_every_metric_is_on_the_page() -> None:
 
 
 def test_every_alert_is_on_the_page() -> None:
-    """In the order of the file."""
+    """The page lists them in the same order as the rules file."""
     (group,) = yaml.safe_load(ALERTS.read_text("utf-8"))["groups"]
     assert [rule["alert"] for rule in group["rules"]] == [named(row[0])[0] for row in rows("Alerts")]
 
 
 def test_alerts_and_the_dashboard_use_existing_series() -> None:
-    """A renamed metric would make them silent."""
+    """Renaming a metric would silently disable them."""
     (group,) = yaml.safe_load(ALERTS.read_text("utf-8"))["groups"]
     dashboard = json.loads(DASHBOARD.read_text("utf-8"))
     asked = [rule["expr"] for rule in group["rules"]]
@@ -90,8 +92,7 @@ def test_alerts_and_the_dashboard_use_existing_series() -> None:
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool, a part of Prometheus, is not installed")
-def test_prometheus_accepts_the_alerts() -> None:
-    """By its own tool."""
+def test_promtool_accepts_the_alert_rules() -> None:
     done = subprocess.run(["promtool", "check", "rules", str(ALERTS)], capture_output=True, text=True, check=False)
     assert 0 == done.returncode, done.stderr
 
@@ -103,8 +104,8 @@ def test_a_job_problem_raises_one_alert_for_the_whole_cluster() -> None:
     assert 0 == done.returncode, done.stdout + done.stderr
 
 
-async def test_the_application_on_the_page_answers(autojump_clock: trio.abc.Clock) -> None:
-    """It serves the metrics, which include the results of both probes."""
+async def test_the_documented_metrics_app_serves_metrics(autojump_clock: trio.abc.Clock) -> None:
+    """They include the results of the health and readiness probes."""
     (code,) = [block for block in re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL) if "metrics_app =" in block]
     async with Cluster("a") as cluster:
         names: dict[str, Any] = {"cluster": cluster}

@@ -1,4 +1,4 @@
-"""Spans of changes."""
+"""OpenTelemetry spans for writes to the map."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ class User:
     name: str
 
 
-async def test_a_change_is_a_span_of_its_caller(autojump_clock: trio.abc.Clock) -> None:
-    """It has the operation and the key, and an error if there was one. The store without spans stays as it is."""
+async def test_a_write_is_recorded_as_a_child_of_the_callers_span(autojump_clock: trio.abc.Clock) -> None:
+    """The span has the operation, the key and any error. The original store remains untraced."""
     exporter, provider = InMemorySpanExporter(), TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     tracer = provider.get_tracer("test")
@@ -48,8 +48,7 @@ async def test_a_change_is_a_span_of_its_caller(autojump_clock: trio.abc.Clock) 
     assert ["key", "ann"] == [(span.attributes or {})["replikv.key"] for span in (delete, typed)]
 
 
-def test_stores_of_asyncio_and_threads_are_traced_in_the_caller() -> None:
-    """So the span of the request is the parent there, too."""
+def test_the_callers_span_is_also_the_parent_on_asyncio_and_threads() -> None:
     exporter, provider = InMemorySpanExporter(), TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     tracer = provider.get_tracer("test")

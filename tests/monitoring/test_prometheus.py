@@ -1,4 +1,4 @@
-"""What Prometheus gets."""
+"""The metrics that ClusterCollector exports to Prometheus."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def scrape(registry: CollectorRegistry) -> dict[str, float]:
 
 
 async def test_the_metrics_of_a_cluster_are_exported(autojump_clock: trio.abc.Clock) -> None:
-    """Each value is that of ``cluster.metrics()``. Histograms count up to each bound. Only the leader knows lags."""
+    """The values match ``cluster.metrics()``. Histogram buckets are cumulative. Only the leader reports member lag."""
     async with running("abc") as peers:
         await peers["a"].store.put("key", "value")
         await peers.converge()
@@ -49,7 +49,9 @@ async def test_the_metrics_of_a_cluster_are_exported(autojump_clock: trio.abc.Cl
 
 
 async def test_a_closed_cluster_is_not_ready(autojump_clock: trio.abc.Clock) -> None:
-    """The collector may be registered before the start. A second one for the same registry is refused."""
+    """The collector may be registered before the cluster starts. A second collector in the same registry is
+    rejected.
+    """
     cluster, registry = Cluster("a"), CollectorRegistry()
     registry.register(ClusterCollector(cluster))
     assert {"replikv_healthy": 1, "replikv_ready": 0} == scrape(registry)
@@ -67,8 +69,8 @@ def test_a_cluster_that_has_not_started_can_be_scraped_outside_an_event_loop() -
     assert {"replikv_healthy": 1, "replikv_ready": 0} == scrape(registry)
 
 
-def test_clusters_of_threads_are_exported() -> None:
-    """So are those of asyncio, which have the same methods."""
+def test_the_metrics_of_a_blocking_cluster_are_exported() -> None:
+    """An asyncio cluster has the same methods, so it is not tested separately."""
     registry = CollectorRegistry()
     with blocking.Cluster("a") as cluster:
         cluster.store["key"] = "value"

@@ -1,4 +1,4 @@
-"""A follower that was away for longer than the log is kept catches up by a snapshot, without delaying others."""
+"""A follower that was down for longer than the log is retained catches up from a snapshot without delaying others."""
 
 from __future__ import annotations
 
@@ -14,8 +14,10 @@ from harness.processes import check_pauses, running_processes
     [(4_000, 0.5), pytest.param(100_000, 0.05, marks=pytest.mark.long)],  # the first one is for slow machines, too
 )
 async def test_a_follower_catches_up_under_load(tmp_path: Path, keys: int, pause_max_s: float) -> None:
-    """The map is filled while it is away. It gets a snapshot and all later changes under load. No event loop is
-    blocked for more than 50 ms by its own process, and the leader stays. At the end, the replicas are equal."""
+    """The map is filled while the follower is down. It then receives a snapshot and all later changes under load. No
+    process blocks its own event loop for more than ``pause_max_s``, the leader does not change, and the replicas end up
+    identical.
+    """
     settings = {
         "heartbeat_interval_s": 0.1,
         "election_timeout_s": 1.0,

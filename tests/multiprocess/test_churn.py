@@ -1,4 +1,4 @@
-"""Members join, are removed, killed, stopped and moved, and come back, in random order."""
+"""Members join, are removed, killed, paused and moved, and return, in random order."""
 
 from __future__ import annotations
 
@@ -71,9 +71,10 @@ ACTIONS = (join, join, remove, restart, move, pause)
 )
 @pytest.mark.posix("pauses processes with SIGSTOP")
 async def test_churn_loses_nothing(tmp_path: Path, seed: int, random_actions: int) -> None:
-    """Each change begins when there is a leader and, in small clusters, when all members are voters. No operation of a
-    running process fails, and the history is linearizable. Logs are short, so that returning members need a snapshot,
-    and reads use leases."""
+    """Each change begins once there is a leader and, in small clusters, once all members are voters. No operation on a
+    running process fails, and the history is linearizable. Logs are kept short so that returning members need a
+    snapshot, and lease reads are enabled.
+    """
     chance = random.Random(seed)
     settings = {"lease_reads": True, "snapshot_log_entries": 50, "trailing_entries": 10, "voter_replace_after_s": 1.0}
     settings["request_timeout_s"] = SETTLED_S  # the first operations of a returning member wait for its snapshot

@@ -189,7 +189,7 @@ def test_a_program_is_stopped_and_a_waiter_gives_up_unless_a_successor_renews_th
 
 
 @pytest.mark.parametrize(("peer", "command"), [(OLD, None), (None, OLD)])
-def test_with_an_older_peer_or_command_a_lock_ends_with_the_worker(host, peer, command):
+def test_with_an_older_peer_or_cli_a_lock_is_lost_when_the_worker_dies(host, peer, command):
     hosting, _ = host.worker(peer), host.worker()
     first = host.command("lock", "x", "--ttl", "1h", release=command)
     first.stdout.readline()

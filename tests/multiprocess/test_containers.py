@@ -79,7 +79,7 @@ def test_commands_work_from_any_container(run_container, tmp_path):
 
 
 @pytest.mark.slow
-def test_root_can_join_and_take_over_but_another_user_is_told_why_not(run_container, tmp_path):
+def test_root_can_join_and_take_over_but_another_user_gets_an_explanation(run_container, tmp_path):
     if os.geteuid():
         pytest.skip("only root can run processes as other users")
     os.chown(tmp_path / "volume", 1000, 1000)
@@ -122,7 +122,7 @@ def test_a_volume_without_working_sockets_is_diagnosed(run_container, tmp_path, 
 
 
 @pytest.mark.slow
-def test_an_earlier_release_is_reached_over_tcp_or_else_named(run_container, tmp_path):
+def test_an_earlier_release_is_reached_over_tcp_or_reported_as_the_cause(run_container, tmp_path):
     release = str(check_out(WITHOUT_SOCKET_FILES, tmp_path / "release"))
     increment = f"""echo 'cluster.store.increment("n")' | PYTHONPATH={{}} {shlex.join(APP)}"""
     old = run_container(*APP, PYTHONPATH=release).wait_for("started")

@@ -425,7 +425,7 @@ def test_compose_accepts_the_file() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("file", FILES)
-async def test_a_file_bootstraps_a_cluster(file: str, tmp_path: Path) -> None:
+async def test_each_deployment_file_bootstraps_a_cluster(file: str, tmp_path: Path) -> None:
     """Each member reports readiness to its supervisor."""
     async with machines_of(file, tmp_path) as machines:
         processes = await machines.start_all()
@@ -463,7 +463,7 @@ async def test_a_stateful_set_passes_its_startup_probes_after_a_full_restart(tmp
 
 
 @pytest.mark.slow
-async def test_members_join_with_the_same_file(tmp_path: Path) -> None:
+async def test_members_can_join_and_rejoin_with_the_same_manifest(tmp_path: Path) -> None:
     """Members join after the list grows, after losing their disk, and after being removed. The cluster also scales down
     to one member and back up.
     """

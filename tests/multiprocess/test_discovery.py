@@ -1,4 +1,4 @@
-"""The recipes of docs/services.md under real servers, with a client that calls them without pause."""
+"""The recipes in docs/services.md under real servers, with a client that calls them continuously."""
 
 import json
 import os
@@ -169,7 +169,7 @@ class Deployment:
 
 
 @pytest.mark.parametrize("server", ["fastapi", "flask", long("flask-preload"), "grpc"])
-def test_a_rolling_restart_loses_no_call_even_if_it_cannot_be_repeated(project, server):
+def test_a_rolling_restart_loses_no_call_even_if_calls_cannot_be_retried(project, server):
     deployment = Deployment(project, SERVERS[server], "grpc" if server == "grpc" else "POST")
     for number, host in enumerate(deployment.hosts):
         if server == "grpc" and number == 0:
@@ -183,7 +183,7 @@ def test_a_rolling_restart_loses_no_call_even_if_it_cannot_be_repeated(project, 
 
 @pytest.mark.parametrize(("server", "method"), [("fastapi", "GET"), ("flask", "POST"), long("flask-preload", "GET")])
 def test_a_reload_and_recycled_workers_lose_no_call(project, server, method):
-    """Only gunicorn's sync worker never closes a connection on which a request may be on its way."""
+    """Only gunicorn's sync worker never closes a connection on which a request may be in flight."""
     program = SERVERS[server].split()[0]
     deployment = Deployment(project, f"{SERVERS[server]} {RECYCLING[program]}", method)
     for host in deployment.hosts:
@@ -248,7 +248,7 @@ BUSY_WSGI = """
         long(f"gunicorn busy:app --bind {{host}}:{{port}} {serving.UVICORN_WORKER}"),
     ],
 )
-def test_a_stopping_server_leaves_the_list_before_its_last_request_ends(project, command):
+def test_a_stopping_server_is_deregistered_before_its_last_request_finishes(project, command):
     (project.directory / "gunicorn.conf.py").unlink()
     project.write(BUSY, BUSY_ASGI if "uvicorn" in command else BUSY_WSGI, name="busy.py")
     cluster = project.join()
@@ -264,7 +264,7 @@ def test_a_stopping_server_leaves_the_list_before_its_last_request_ends(project,
     host.process.wait(DEADLINE_S)
 
 
-def test_a_preloading_master_without_sockets_of_its_own_is_not_taken_to_be_stopping(project):
+def test_a_preloading_master_without_its_own_sockets_is_not_mistaken_for_a_stopping_one(project):
     (project.directory / "gunicorn.conf.py").unlink()
     project.write(BUSY, BUSY_WSGI, name="busy.py")
     registry = ServiceRegistry(project.join().store)
@@ -306,7 +306,7 @@ OLD_SERVER = """
 """
 
 
-def test_a_server_of_0_6_lists_a_drained_address_again_and_is_not_fought(project):
+def test_a_0_6_server_relists_a_drained_address_without_causing_a_write_loop(project):
     source = check_out("992b0f6", project.directory / "released")
     project.write(OLD_SERVER, name="old.py")
     cluster = project.join()
@@ -326,7 +326,7 @@ def test_a_server_of_0_6_lists_a_drained_address_again_and_is_not_fought(project
         wait_until(lambda: registry.resolve("payments"))
 
 
-def test_the_command_says_that_a_peer_of_0_6_lacks_it(project):
+def test_the_services_command_reports_that_a_0_6_peer_does_not_support_it(project):
     project.write(OLD_SERVER, name="old.py")
     Host(project, "python old.py", PYTHONPATH=str(check_out("992b0f6", project.directory / "released")))
     project.wait_for_notes("listed")

@@ -15,8 +15,9 @@ KEYS = 6
     ("voters", "joiners", "kills"), [("abc", "def", 2), pytest.param("abcde", "fghijklmno", 8, marks=pytest.mark.long)]
 )
 async def test_killed_voters_are_replaced_automatically(tmp_path: Path, voters: str, joiners: str, kills: int) -> None:
-    """More voters are killed one after the other than could fail at the same time, every second one being the leader.
-    After each, there are as many running voters as before. The history of the clients is linearizable."""
+    """More voters are killed in sequence than could fail at once, and every second victim is the leader. After each
+    kill, the number of running voters is restored. The client history is linearizable.
+    """
     settings = {"voters_max": len(voters), "voter_replace_after_s": 1.0}
     if len(voters) > 3:  # so many processes are slow on two cores
         settings |= {"heartbeat_interval_s": 0.2, "election_timeout_s": 2.0, "voter_replace_after_s": 2.0}

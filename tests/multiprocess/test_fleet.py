@@ -1,4 +1,4 @@
-"""A simple script restarts, replaces and scales processes under load. It only waits until a peer is ready."""
+"""A simple script restarts, replaces and scales processes under load, waiting only for each peer to be ready."""
 
 from __future__ import annotations
 
@@ -35,9 +35,12 @@ async def replace(group: Group, old: str, new: str, *, ended: bool) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("durable", [True, pytest.param(False, marks=pytest.mark.long)])
 @pytest.mark.parametrize("rounds", [1, pytest.param(3, marks=pytest.mark.long)])
-async def test_a_fleet_works_on_while_a_script_replaces_it(tmp_path: Path, durable: bool, rounds: int) -> None:
-    """Only operations of ended processes fail, and the history of the clients is linearizable. At the end, all
-    processes were replaced, and the cluster has two of three members."""
+async def test_a_cluster_keeps_serving_while_a_script_restarts_and_replaces_its_members(
+    tmp_path: Path, durable: bool, rounds: int
+) -> None:
+    """Only operations on stopped processes fail, and the client history is linearizable. Each round restarts every
+    process and replaces two of them. Finally, the leader is removed, which leaves two members.
+    """
     async with running_processes(tmp_path, durable=durable) as group:
         group.work("abc", keys=KEYS)
         for number in range(rounds):

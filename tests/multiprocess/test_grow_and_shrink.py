@@ -31,9 +31,10 @@ async def choose_removal(group: Group, cases: Iterator[tuple[str, str]]) -> tupl
     [(1, False), pytest.param(3, False, marks=pytest.mark.long), pytest.param(3, True, marks=pytest.mark.long)],
 )
 async def test_a_cluster_grows_and_shrinks_under_load(tmp_path: Path, rounds: int, lease_reads: bool) -> None:
-    """It grows from one voter to five and shrinks back to one. Followers and leaders remove others and themselves.
-    The history of the clients is linearizable, and removed peers end with RemovedError. In later rounds, they join
-    again."""
+    """It grows from one voter to five and shrinks back to one. Followers and leaders remove other members and
+    themselves. The client history is linearizable, and removed peers stop with RemovedError. In later rounds, they
+    rejoin.
+    """
     cases = itertools.cycle(
         [("follower", "leader"), ("leader", "follower"), ("leader", "leader"), ("follower", "follower")]
     )

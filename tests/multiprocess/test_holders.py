@@ -1,7 +1,8 @@
-"""Locks and elections among real processes, some of which are killed, stopped, or wrong about the time.
+"""Locks and elections among real processes, some of which are killed, paused, or have skewed clocks.
 
-The judge reads what holders noted: every write of the map under a fence that the cluster took, with its revision and
-the holder's token. In the order of revisions, tokens must never go down: then nobody wrote who had been followed.
+The checker reads what the holders recorded: every fenced write that the cluster accepted, with its revision and the
+holder's token. In revision order, tokens must never decrease, which shows that no holder wrote after it had been
+superseded.
 """
 
 from __future__ import annotations
@@ -141,8 +142,9 @@ async def finish(group: Group, answers: dict[str, int]) -> list[Stay]:
     ],
 )
 async def test_holders_exclude_each_other_while_processes_are_killed(tmp_path: Path, recipe: str, rounds: int) -> None:
-    """The leader of the cluster and the holder are killed in turn. No two holders overlap, neither in time nor by their
-    tokens."""
+    """The cluster's leader and the holder are killed alternately. No two holders overlap, either in time or by their
+    tokens.
+    """
     chance = random.Random(7)
     async with running_processes(tmp_path, program="holder.py") as group:
         await group.leader()
@@ -170,7 +172,7 @@ async def test_holders_exclude_each_other_while_processes_are_killed(tmp_path: P
 )
 @pytest.mark.posix("pauses processes with SIGSTOP")
 async def test_a_paused_holder_writes_nothing_after_it_resumes(tmp_path: Path, recipe: str, rounds: int) -> None:
-    """The holder is stopped until others have held the lock. When it continues, its writes are rejected."""
+    """The holder is paused until another process has held the lock. When it resumes, its writes are rejected."""
     async with running_processes(tmp_path, program="holder.py") as group:
         await group.leader()
         answers: dict[str, int] = {}
@@ -194,9 +196,10 @@ async def test_a_paused_holder_writes_nothing_after_it_resumes(tmp_path: Path, r
 @pytest.mark.slow
 @pytest.mark.parametrize("rounds", [1, pytest.param(3, marks=pytest.mark.long)])
 async def test_a_lock_must_not_depend_on_callers_clocks(tmp_path: Path, rounds: int) -> None:
-    """One clock is years ahead and twice as fast, and another one is years behind and five times slower. The first
-    process does not take the lock from its holder. The second one loses it without noticing, and its writes are
-    rejected. If callers sent their times, the fastest clock would end all locks."""
+    """One clock is years ahead and runs twice as fast, and another is years behind and five times slower. The first
+    process does not steal the lock from its holder. The second loses the lock without noticing, and its writes are
+    rejected. If callers supplied the time, the fastest clock would expire every lock.
+    """
     clocks = {"b": {"ahead_s": YEARS_S, "rate": 2.0}, "c": {"ahead_s": -YEARS_S, "rate": 0.2}}
     async with running_processes(tmp_path, program="holder.py", clocks=clocks) as group:
         for number in range(rounds):

@@ -1,4 +1,6 @@
-"""Permanent tasks under real servers, and with live schedules next to a release that knows neither."""
+"""Permanent tasks under real servers, and permanent tasks and live schedules alongside a release that
+supports neither.
+"""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Real processes with one job, of which the one that runs it is killed again and again."""
+"""Real processes share one job, and whichever process is running it is killed repeatedly."""
 
 import json
 import random
@@ -31,8 +31,8 @@ with cluster:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kills", [3, pytest.param(100, marks=pytest.mark.long)])
-def test_no_due_run_begins_twice_while_processes_are_killed(tmp_path, kills):
-    """Runs begin in the order of their times and tokens. A kill costs at most the run that it cuts off."""
+def test_no_scheduled_run_starts_twice_while_processes_are_killed(tmp_path, kills):
+    """Runs start in the order of their due times and tokens. A kill loses at most the run that it aborts."""
     members = {name: f"{HOST}:{port}" for name, port in zip("abc", free_ports(3), strict=True)}
     (tmp_path / "runs").touch()
     chance, waits_s = random.Random(0), []

@@ -203,7 +203,7 @@ def test_an_exiting_gunicorn_worker_starts_no_run_while_its_other_threads_exit(p
 
 
 @pytest.mark.slow
-def test_jobs_keep_running_while_the_program_goes_on_in_another_thread(project):
+def test_jobs_keep_running_while_another_thread_outlives_the_main_thread(project):
     program = """
         from replikv.blocking.recipes import Schedule
 

@@ -1,5 +1,6 @@
-"""``kill -9`` under load: acknowledged writes are not lost, and a follower has all entries on disk that it
-acknowledged."""
+"""``kill -9`` under load: acknowledged writes are not lost, and every entry that a follower acknowledged is on its
+disk.
+"""
 
 from __future__ import annotations
 
@@ -25,9 +26,10 @@ async def victims_of(group: Group, number: int, chance: random.Random) -> list[s
 
 
 @pytest.mark.parametrize("rounds", [3, pytest.param(18, marks=pytest.mark.long)])
-async def test_kill_nine_loses_nothing_that_was_acknowledged(tmp_path: Path, rounds: int) -> None:
-    """The leader, any peer and all three are killed repeatedly under load. After each kill, every peer returns every
-    acknowledged write. At the end, the replicas are equal."""
+async def test_sigkill_loses_no_acknowledged_write(tmp_path: Path, rounds: int) -> None:
+    """The leader, a random peer and all three peers are killed repeatedly under load. After each kill, every peer
+    returns every acknowledged write. The replicas end up identical.
+    """
     chance = random.Random(9)
     async with running_processes(tmp_path) as group:
         await group.leader()
@@ -55,9 +57,10 @@ async def test_kill_nine_loses_nothing_that_was_acknowledged(tmp_path: Path, rou
 
 
 @pytest.mark.slow
-async def test_a_follower_never_has_less_than_it_acknowledged(tmp_path: Path) -> None:
-    """A follower is killed during 512 concurrent puts. Its log on disk has all entries that the leader counts as
-    acknowledged. PySyncObj acknowledged entries that it had not written."""
+async def test_a_killed_follower_has_every_entry_that_it_acknowledged_on_disk(tmp_path: Path) -> None:
+    """The follower is killed during 512 concurrent puts, and its log is compared with the leader's match index.
+    PySyncObj acknowledged entries that it had not written.
+    """
     async with running_processes(tmp_path) as group:
         loaded = await group.leader()
         await group[loaded].call("load", clients=512, prefix="key")

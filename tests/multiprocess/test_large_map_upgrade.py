@@ -75,7 +75,9 @@ def test_workers_of_both_releases_share_a_data_directory(tmp_path: Path, start: 
 
 @pytest.mark.slow
 def test_version_4_takes_effect_after_the_last_member_is_upgraded(tmp_path: Path, start: Start, released: Path) -> None:
-    """Until then, each release loads the other's snapshots. Afterwards, the released one leaves the data alone."""
+    """Until then, each release loads the other's snapshots. Afterwards, the old release refuses to start and leaves the
+    data untouched.
+    """
     addresses = {node: f"127.0.0.1:{port}" for node, port in zip("abc", free_ports(3), strict=True)}
 
     def member(source: Path, node: str, *join: str) -> Process:

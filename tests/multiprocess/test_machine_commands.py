@@ -1,4 +1,4 @@
-"""A framework's command with a newer state machine leaves a restarting server its time to come back."""
+"""A framework command that has a newer state machine gives a restarting server time to come back."""
 
 import pytest
 from harness.serving import DEADLINE_S, SERVICE, START, open_project, stop

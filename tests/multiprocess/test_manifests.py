@@ -1,4 +1,4 @@
-"""The manifests in examples/deploy, judged by a real Kubernetes API server and scheduler."""
+"""The manifests in examples/deploy, validated by a real Kubernetes API server and scheduler."""
 
 from __future__ import annotations
 

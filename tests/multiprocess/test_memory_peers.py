@@ -1,4 +1,4 @@
-"""Restarted peers without a disk join again by themselves."""
+"""Restarted in-memory peers rejoin automatically."""
 
 from __future__ import annotations
 
@@ -12,10 +12,11 @@ KEYS = 6
 
 @pytest.mark.slow
 @pytest.mark.parametrize("restarts", [2, pytest.param(12, marks=pytest.mark.long)])
-async def test_peers_without_a_disk_come_back_by_themselves(tmp_path: Path, restarts: int) -> None:
-    """The leader and another peer are killed and restarted in turn, with the same arguments, and become voters again.
-    Each has lost its votes, so it must join as a new member. The history of the clients is linearizable, although all
-    first processes are replaced."""
+async def test_restarted_in_memory_peers_rejoin_automatically(tmp_path: Path, restarts: int) -> None:
+    """The leader and a follower are alternately killed and restarted with the same arguments, and become voters again.
+    Each has lost its voting record, so it must join as a new member. The client history stays linearizable, even once
+    all the original processes have been replaced.
+    """
     async with running_processes(tmp_path, durable=False) as group:
         group.work("abc", keys=KEYS)
         for number in range(restarts):

@@ -1,4 +1,4 @@
-"""A process that was stopped notices that time has passed, also with lease reads."""
+"""A paused process notices that time has passed, even with lease reads."""
 
 from __future__ import annotations
 
@@ -45,8 +45,10 @@ async def go_on(group: Group, victim: str) -> None:
 @pytest.mark.parametrize("lease_reads", [False, slow(True)])
 @pytest.mark.parametrize("rounds", [1, pytest.param(40, marks=pytest.mark.long)])
 async def test_a_paused_peer_serves_no_stale_read(tmp_path: Path, rounds: int, lease_reads: bool) -> None:
-    """Leaders are stopped until another one is elected, and so are followers. Clients read and write all the time. No
-    read of the stopped process returns a value that was replaced before the read began: the history is linearizable."""
+    """Leaders are paused until another is elected, and followers are paused too, while clients read and write
+    continuously. The paused process never returns a value that was overwritten before the read began: the history is
+    linearizable.
+    """
     chance = random.Random(5)
     settings = {"lease_reads": lease_reads, "election_timeout_s": ELECTION_TIMEOUT_S}
     async with running_processes(tmp_path, settings=settings) as group:
@@ -68,11 +70,12 @@ async def test_a_paused_peer_serves_no_stale_read(tmp_path: Path, rounds: int, l
         pytest.param(False, 3, marks=pytest.mark.long),
     ],
 )
-async def test_a_paused_leader_notices_that_its_read_lease_has_ended(
+async def test_a_paused_leader_notices_that_its_read_lease_has_expired(
     tmp_path: Path, lease_reads: bool, rounds: int
 ) -> None:
-    """The others were restarted while the leader was stopped, so no message of a new leader waits for it. Only its
-    clock shows that its read lease has ended."""
+    """The other peers are restarted during the pause, so no message from a new leader is waiting for it. Only its own
+    clock can tell it that the lease has expired.
+    """
     settings = {"lease_reads": lease_reads, "election_timeout_s": ELECTION_TIMEOUT_S}
     async with running_processes(tmp_path, settings=settings) as group:
         for _ in range(rounds):

@@ -26,8 +26,9 @@ async def collect_first_indexes(group: Group, leader: str, seen: set[int]) -> No
 )
 async def test_snapshots_under_load_block_no_event_loop(tmp_path: Path, keys: int, pause_max_s: float) -> None:
     """With many keys and several snapshots on each peer, the term stays the same, and no event loop is blocked for more
-    than 50 ms. Only the processor time of the process itself counts, because other processes delay it, too. For the
-    same reason, the election timeout is a second."""
+    than ``pause_max_s``. Only the process's own CPU time counts, because other processes also delay it. For the same
+    reason, the election timeout is one second.
+    """
     settings = {
         "heartbeat_interval_s": 0.1,
         "election_timeout_s": 1.0,
@@ -54,8 +55,9 @@ async def test_snapshots_under_load_block_no_event_loop(tmp_path: Path, keys: in
     ("keys", "pause_max_s"), [(20_000, SLOW_PAUSE_MAX_S), pytest.param(1_000_000, PAUSE_MAX_S, marks=pytest.mark.long)]
 )
 async def test_many_keys_block_no_event_loop(tmp_path: Path, keys: int, pause_max_s: float) -> None:
-    """Many keys are put, and snapshots of them are taken, restored and installed. Old states are freed, and garbage is
-    collected. Meanwhile, the event loop and puts continue."""
+    """Many keys are written, and snapshots of them are taken, restored and installed. Old states are freed, and garbage
+    is collected. The event loop and writes keep running throughout.
+    """
     settings = {"heartbeat_interval_s": 0.1, "election_timeout_s": 1.0, "trailing_entries": 5}
     async with running_processes(tmp_path, settings=settings) as group:
         leader = await group.leader()

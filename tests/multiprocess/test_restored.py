@@ -1,4 +1,4 @@
-"""A backup that is taken under load becomes a new cluster of three."""
+"""A backup taken under load is restored as a new three-member cluster."""
 
 from __future__ import annotations
 
@@ -11,8 +11,10 @@ from replikv.cli import main
 
 
 @pytest.mark.slow
-async def test_a_backup_under_load_becomes_a_cluster(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """The new cluster has everything that was acknowledged before the backup. The old one continues."""
+async def test_a_backup_taken_under_load_restores_to_a_working_cluster(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The new cluster has every write that was acknowledged before the backup. The old cluster keeps running."""
     for name in ("old", "new"):
         (tmp_path / name).mkdir()
     async with running_processes(tmp_path / "old") as old:

@@ -1,4 +1,4 @@
-"""All machines of a cluster are replaced one by one, with new addresses, while clients work."""
+"""All hosts of a cluster are replaced one by one, with new addresses, under client load."""
 
 from __future__ import annotations
 
@@ -35,9 +35,8 @@ async def replace_by_copy(group: Group, node_id: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rounds", [1, pytest.param(2, marks=pytest.mark.long)])
-async def test_three_machines_are_replaced_by_others(tmp_path: Path, rounds: int) -> None:
-    """Each new node id joins and becomes a voter, then an old one is removed. The history of all clients is
-    linearizable."""
+async def test_all_three_members_are_replaced_by_new_ones_under_load(tmp_path: Path, rounds: int) -> None:
+    """Each new member joins and becomes a voter, and then an old one is removed. The client history is linearizable."""
     async with running_processes(tmp_path) as group:
         group.work("abc", keys=KEYS)
         old, new = "abc", "def"
@@ -53,10 +52,11 @@ async def test_three_machines_are_replaced_by_others(tmp_path: Path, rounds: int
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rounds", [1, pytest.param(2, marks=pytest.mark.long)])
-async def test_three_machines_move(tmp_path: Path, rounds: int) -> None:
-    """The node ids and data stay, and the addresses change. After a full restart, all peers find each other, although
-    no first address is left. Leaders are killed and others shut down before their data is copied. The history of all
-    clients is linearizable."""
+async def test_all_three_members_move_to_new_addresses_under_load(tmp_path: Path, rounds: int) -> None:
+    """They keep their node IDs and data. After a full restart, the peers find each other although none has its original
+    address. Before its data is copied, a leader is killed and any other peer is shut down. The client history is
+    linearizable.
+    """
     async with running_processes(tmp_path) as group:
         group.work("abc", keys=KEYS)
         for _ in range(rounds):

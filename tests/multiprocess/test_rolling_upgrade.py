@@ -45,7 +45,9 @@ def read_keys(process: ReleaseProcess) -> set[str]:
 @pytest.mark.slow_cases(first=1)
 @pytest.mark.parametrize("commit", RELEASES_WITHOUT_ORIGINS)
 def test_two_clusters_from_one_manifest_are_upgraded(tmp_path: Path, commit: str) -> None:
-    """No acknowledged put is lost. Afterwards they stay apart when an address moves from one to the other."""
+    """No acknowledged put is lost. Afterwards, the clusters stay separate even when an address moves from one to the
+    other.
+    """
     released = check_out(commit, tmp_path / "released")
     ports = iter(free_ports(6))
     members = {name: {node: f"127.0.0.1:{next(ports)}" for node in "abc"} for name in ("production", "staging")}
@@ -98,7 +100,9 @@ def test_two_clusters_from_one_manifest_are_upgraded(tmp_path: Path, commit: str
     ],
 )
 def test_a_mixed_cluster_survives_the_kill_of_each_member(tmp_path: Path, commit: str, upgraded: str) -> None:
-    """One of them leads when it is killed. Only the upgraded peers campaign when its connections close."""
+    """At least one victim is the leader when it is killed. Only the upgraded peers campaign as soon as the leader's
+    connections close.
+    """
     released = check_out(commit, tmp_path / "released")
     members = {node: f"127.0.0.1:{port}" for node, port in zip("abc", free_ports(3), strict=True)}
     ever: list[ReleaseProcess] = []

@@ -400,7 +400,7 @@ def test_an_upload_appears_only_once_it_is_complete(server, bucket, monkeypatch,
             assert chunks == list(reader.chunks())
 
 
-def test_the_command_goes_back_to_a_listed_backup(server, bucket, run):
+def test_the_restore_command_rolls_back_to_a_listed_backup(server, bucket, run):
     def replikv(*args):
         command = [sys.executable, "-m", "replikv", "restore", "--location", f"s3://{bucket}/shop", *args]
         done = subprocess.run(command, env=os.environ | server.variables(bucket), capture_output=True, check=False)

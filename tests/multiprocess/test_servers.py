@@ -1,4 +1,4 @@
-"""The examples of worker processes, in real servers: workers are killed, replaced and reloaded."""
+"""The worker process examples under real servers, while workers are killed, replaced and reloaded."""
 
 from __future__ import annotations
 
@@ -127,7 +127,9 @@ UVICORN = ("uvicorn", "--workers=2", "--port={port}", "asgi:app")
 )
 @pytest.mark.linux("reads /proc")
 def test_a_killed_worker_is_replaced(programs: Path, command: tuple[str, ...], workers: set[int]) -> None:
-    """Its place goes to the new worker. No data is lost, although the killed worker has run the peer of the machine."""
+    """The new worker takes over its slot. No data is lost, even though the killed worker was running the
+    host's peer.
+    """
     with serving(programs, *command) as server:
         assert wait_until(lambda: server.put("on"), retry_on=OSError)
         wait_until(lambda: server.places() == workers, retry_on=OSError)
@@ -144,7 +146,7 @@ def test_a_killed_worker_is_replaced(programs: Path, command: tuple[str, ...], w
 @pytest.mark.slow
 @pytest.mark.linux("reads /proc")
 def test_a_worker_whose_peer_fails_is_replaced(programs: Path) -> None:
-    """It ends by itself, so that it does not answer each request with an error. Here a file of the peer is deleted."""
+    """The worker exits rather than answering every request with an error. Here, the peer's lock file is deleted."""
     with serving(programs, *GUNICORN) as server:
         assert wait_until(lambda: server.put("on"), retry_on=OSError)
         failing = wait_until(server.holder, retry_on=OSError)
@@ -161,7 +163,7 @@ def test_a_worker_whose_peer_fails_is_replaced(programs: Path) -> None:
     ],  # the default elsewhere
 )
 def test_the_processes_of_a_pool_share_a_map(programs: Path, method: str) -> None:
-    """The pool's own way to begin and to end a process is enough."""
+    """The pool's normal way of starting and stopping its processes is sufficient."""
     done = subprocess.run(
         [sys.executable, "-W", "error", "pool.py", method],
         cwd=programs,
@@ -188,7 +190,7 @@ with Cluster("a", address=sys.argv[1], data_dir="state", workers=True) as cluste
 
 @pytest.mark.slow
 def test_a_new_worker_revokes_the_leases_of_a_killed_one(tmp_path: Path) -> None:
-    """It does not wait for the end of the lease: nobody else can have the place."""
+    """It need not wait for the leases to expire, because only one process can hold the worker slot."""
     address = f"{HOST}:{ports_in_a_row(3)}"
     for _ in range(2):
         with subprocess.Popen(

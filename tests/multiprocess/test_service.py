@@ -38,7 +38,7 @@ async def read_line(process: trio.Process) -> str:
 @pytest.mark.slow_cases(first=1)
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 async def test_a_terminated_service_is_unlisted(number: signal.Signals, tmp_path: Path) -> None:
-    """It ends with exit code 0 and without an error, and the others have removed its address by then."""
+    """It exits with code 0 and no error, and by then the other peers no longer list its address."""
     members = {name: f"{HOST}:{port}" for name, port in zip("abc", free_ports(3), strict=True)}
     environment = {
         **os.environ,
@@ -75,8 +75,8 @@ async def test_a_terminated_service_is_unlisted(number: signal.Signals, tmp_path
 
 
 @pytest.mark.slow
-async def test_an_operator_removes_members_before_their_processes_end(tmp_path: Path) -> None:
-    """``remove.py`` leaves no trace of itself among the members. If the removal fails, it prints the reason."""
+async def test_the_remove_script_removes_a_running_member(tmp_path: Path) -> None:
+    """``remove.py`` does not leave itself in the membership. If the removal fails, it prints the reason."""
     *ports, free = free_ports(4)
     members = {name: f"{HOST}:{port}" for name, port in zip("abc", ports, strict=True)}
     environment = {

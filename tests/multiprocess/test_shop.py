@@ -132,7 +132,7 @@ def wait_for_both_workers(port, discount):
     "server", [UVICORN, LIFESPAN, PRELOADED, GUNICORN], ids=["readme", "uvicorn", "preload", "gunicorn"]
 )
 def test_all_workers_see_a_setting_and_one_runs_the_job(tmp_path, server):
-    """Nothing is configured. A value that the class refuses is refused by the shell."""
+    """No configuration is needed. The CLI rejects a value that the settings class rejects."""
     with serving(tmp_path, server) as port:
         wait_for_both_workers(port, 0)
         assert 0 == shell(tmp_path, "put settings/discount 15").returncode
@@ -146,8 +146,8 @@ def test_all_workers_see_a_setting_and_one_runs_the_job(tmp_path, server):
 
 
 @pytest.mark.slow
-def test_the_shortest_program_reaches_the_first_one_of_the_readme(tmp_path):
-    """They run in one directory."""
+def test_the_shortest_program_joins_the_readmes_first_program(tmp_path):
+    """They run in the same directory."""
     with running(tmp_path, MAP, "shop") as first:
         assert {b"hello\n", b"greeting is now hello\n"} == {first.stdout.readline() for _ in range(2)}
         subprocess.run([sys.executable, "-c", SHORTEST], cwd=tmp_path, env=environment(tmp_path), check=True)
@@ -155,8 +155,8 @@ def test_the_shortest_program_reaches_the_first_one_of_the_readme(tmp_path):
 
 
 @pytest.mark.slow
-def test_three_machines_with_three_kinds_of_programs_are_one_cluster(tmp_path):
-    """One of them starts alone afterwards, and has the setting."""
+def test_three_hosts_running_different_kinds_of_program_form_one_cluster(tmp_path):
+    """One host is then restarted alone, and still has the setting."""
     members = ",".join(f"{name}={HOST}:{port}" for name, port in zip("abc", sorted(free_ports(15))[::5], strict=True))
     shared = {"REPLIKV_MEMBERS": members, "REPLIKV_SECRET": "sixteen or more bytes"}
     with (

@@ -1,4 +1,6 @@
-"""No write of replikv raises SIGPIPE, which ends a program that has restored the default of that signal."""
+"""replikv's socket writes never raise SIGPIPE, which would kill a program that has restored the signal's default
+action.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +47,7 @@ def broken_stream(received: bytes = b"") -> trio.SocketStream:
 
 
 async def test_a_closed_peer_connection_raises_no_sigpipe(signals: list[int]) -> None:
-    """Frames and the records of TLS are written by these two calls. Trio's own stream raises the signal."""
+    """These two calls write both frames and TLS records. Trio's own stream does raise the signal."""
     stream = broken_stream()
     async with Connection(stream) as connection:
         assert 0 == connection.send_nowait(b"frame")
@@ -58,14 +60,14 @@ async def test_a_closed_peer_connection_raises_no_sigpipe(signals: list[int]) ->
 
 
 async def test_a_closed_control_client_raises_no_sigpipe(signals: list[int]) -> None:
-    """The greeting finds its connection closed."""
+    """The connection is already closed when the greeting is sent."""
     async with Cluster("a") as cluster:
         await ClientConnection(cluster, "a", broken_stream()).serve(refused=False)
     assert [] == signals
 
 
 async def test_a_closed_gateway_client_raises_no_sigpipe(signals: list[int]) -> None:
-    """The server's first frames find its connection closed."""
+    """The connection is already closed when the server sends its first frames."""
 
     async def handle(_: object) -> None:
         pytest.fail("there is no request")
@@ -75,7 +77,7 @@ async def test_a_closed_gateway_client_raises_no_sigpipe(signals: list[int]) -> 
 
 
 def test_a_client_of_a_closed_peer_gets_no_sigpipe(signals: list[int], tmp_path: Path) -> None:
-    """The status page is such a client, and may run in the application's process."""
+    """The dashboard is such a client, and may run in the application's process."""
     with blocking.Cluster("a", data_dir=tmp_path):
         client = ControlClient(tmp_path / "control.sock")
     with client, pytest.raises(NoPeerError):
@@ -84,7 +86,7 @@ def test_a_client_of_a_closed_peer_gets_no_sigpipe(signals: list[int], tmp_path:
 
 
 def test_waking_a_closing_asyncio_loop_raises_no_sigpipe(signals: list[int]) -> None:
-    """The reading end of its wake-up socket is closed first."""
+    """The reading end of the loop's wake-up socket is closed first."""
 
     async def main() -> None:
         loop: Any = asyncio.get_running_loop()
@@ -96,8 +98,8 @@ def test_waking_a_closing_asyncio_loop_raises_no_sigpipe(signals: list[int]) -> 
     asyncio.run(main())
 
 
-async def test_the_stream_behaves_as_that_of_trio() -> None:
-    """Trio's suite checks large writes, closed streams and cancellations."""
+async def test_the_sigpipe_safe_stream_passes_trios_stream_checks() -> None:
+    """They cover large writes, closed streams and cancellation."""
 
     async def pair() -> tuple[NoSigpipeStream, NoSigpipeStream]:
         one, other = trio.socket.socketpair()

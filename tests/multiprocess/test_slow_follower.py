@@ -1,4 +1,4 @@
-"""The memory of a leader for a follower that reads nothing is limited by the settings."""
+"""The memory that a leader uses for a follower that reads nothing is bounded by the settings."""
 
 from __future__ import annotations
 
@@ -25,7 +25,9 @@ HELD_MAX = 64 * MIB
 @pytest.mark.slow
 @pytest.mark.parametrize("fills", [8, pytest.param(60, marks=pytest.mark.long)])
 async def test_a_paused_follower_costs_bounded_memory(tmp_path: Path, fills: int) -> None:
-    """The follower is stopped with open connections, while far more data is put than the leader may keep for it."""
+    """The follower is paused with its connections open, while far more data is written than the leader may buffer for
+    it.
+    """
     written = {"keys": 100, "clients": 32, "value_bytes": 64 * 1024}
     async with running_processes(tmp_path, settings=SETTINGS) as group:
         leader = await group.leader()

@@ -1,7 +1,7 @@
-"""Much is done for a long time at constant size: what a process holds, and what its directory holds, stays as it is.
+"""Soak tests: under sustained load on a map of constant size, a process's resource use and data directory do not grow.
 
-``REPLIKV_SOAK_S=600 pytest -m long tests/multiprocess/test_soak.py`` runs ten minutes and writes what it saw, a line
-of JSON for each look, beside the peers' directories: ``--basetemp`` says where.
+``REPLIKV_SOAK_S=600 pytest -m long tests/multiprocess/test_soak.py`` runs for ten minutes and writes one line of JSON
+per sample next to the peers' directories. Use ``--basetemp`` to choose the location.
 """
 
 from __future__ import annotations
@@ -152,8 +152,7 @@ def progress(samples: Sequence[Mapping[str, Any]], name: str) -> int:
 
 @pytest.mark.slow
 @pytest.mark.linux("reads /proc")
-async def test_a_short_soak_leaves_nothing(tmp_path: Path) -> None:
-    """After short rounds, no tasks, threads, descriptors and waiting calls are left."""
+async def test_a_short_soak_leaks_no_tasks_threads_descriptors_or_pending_calls(tmp_path: Path) -> None:
     soaked = await soak(tmp_path, 6, 0.25, warm_up=2)
     for node_id, samples in soaked.samples.items():
         found = grown(samples)
@@ -166,7 +165,7 @@ async def test_a_short_soak_leaves_nothing(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.linux("reads /proc")
 async def test_resource_use_does_not_grow_in_a_soak(tmp_path: Path) -> None:
-    """Two peers run all the time, and the third is restarted repeatedly. No resource of any of them grows."""
+    """Two peers run throughout, and the third is restarted repeatedly."""
     round_s = 2.0
     rounds = max(12, int(SOAK_S / (round_s + 0.5)))
     soaked = await soak(tmp_path, rounds, round_s, warm_up=max(4, rounds // 5), restart="c")
@@ -183,8 +182,8 @@ OTHER_LEAKS = ("blocks", "rss_bytes", "descriptors", "tasks", "threads", "watche
 @pytest.mark.slow
 @pytest.mark.parametrize("leak", ["objects", *(pytest.param(leak, marks=pytest.mark.long) for leak in OTHER_LEAKS)])
 @pytest.mark.linux("reads /proc")
-async def test_a_leak_is_noticed(tmp_path: Path, leak: str) -> None:
-    """If a process keeps objects, the check finds the process and the resource."""
+async def test_the_soak_check_detects_a_planted_leak(tmp_path: Path, leak: str) -> None:
+    """It identifies both the process and the resource."""
     soaked = await soak(tmp_path, 9, 0.3, warm_up=3, leak=leak)
     assert leak in grown(soaked.samples["a"])
 

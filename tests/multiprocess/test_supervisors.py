@@ -161,7 +161,7 @@ def test_gunicorn_runs_jobs_in_a_worker_and_never_in_the_master(project, parts, 
 
 
 @pytest.mark.slow
-def test_a_script_that_becomes_a_gunicorn_master_later_passes_its_jobs_on(project):
+def test_a_script_that_later_becomes_a_gunicorn_master_transfers_its_jobs_to_a_worker(project):
     project.write(*SHOP, WSGI, "while not os.path.getsize('notes'): time.sleep(0.05)", GUNICORN_SCRIPT)
     master = project.start("python shop.py")
     worker = project.get()["pid"]

@@ -1,4 +1,4 @@
-"""More peers than voters, several in each process, none with a disk."""
+"""Clusters with more peers than voters, with several in-memory peers in each process."""
 
 from __future__ import annotations
 
@@ -17,8 +17,9 @@ from harness.processes import Process, free_addresses, running_processes
 async def test_memory_peers_replace_lost_voters(
     tmp_path: Path, voters: str, crowds: int, each: int, kills: int
 ) -> None:
-    """Thirty peers in ten processes join five voters. Then all first voters are killed, one after the other, and each
-    is replaced by one of the thirty. No returned increment is lost, and the replicas are equal."""
+    """In the long case, thirty peers in five processes join five voters. The original voters are then killed one by
+    one, and each is replaced by one of the thirty. No acknowledged increment is lost, and the replicas are identical.
+    """
     settings = {"voters_max": len(voters), "voter_replace_after_s": 2.0}
     settings |= {"heartbeat_interval_s": 0.2, "election_timeout_s": 2.0}
     async with running_processes(tmp_path, voters, durable=False, settings=settings) as group:

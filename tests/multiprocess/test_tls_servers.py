@@ -1,4 +1,4 @@
-"""TLS files under gunicorn and ``replikv run``, and beside peers of 0.6.0."""
+"""TLS certificate files under gunicorn and ``replikv run``, and alongside 0.6.0 peers."""
 
 import os
 import signal
@@ -37,7 +37,7 @@ def secured_hosts(project, **certificate):
     return files, {name: hosts[name] | files[name].variables | {"REPLIKV_TLS_NAMES": "true"} for name in "ab"}
 
 
-def test_a_preloading_server_survives_an_expiry_and_follows_the_renewal(project):
+def test_a_preloading_server_survives_a_certificate_expiry_and_picks_up_the_renewal(project):
     files, hosts = secured_hosts(project)
     members = hosts["b"]["REPLIKV_MEMBERS"]
     addresses = dict(member.split("=") for member in members.split(","))
@@ -65,8 +65,10 @@ def test_a_preloading_server_survives_an_expiry_and_follows_the_renewal(project)
     assert None is server.poll()
 
 
-def test_files_work_beside_the_contexts_of_0_6(project):
-    """The peer of host a runs 0.6.0, so it needs the workers' names, and gives no copy while it has a quorum."""
+def test_tls_files_interoperate_with_a_0_6_peer_that_uses_ssl_contexts(project):
+    """Host a's peer runs 0.6.0, so the certificates must name the workers, and it gives a waiting worker no copy of its
+    state while it has a quorum.
+    """
     workers = [f"{host}.{slot}" for host in "ab" for slot in "123"]
     files, hosts = secured_hosts(project, also=workers)
     project.write(CONTEXTS, SERVICE, name="old.py")

@@ -1,4 +1,6 @@
-"""Processes are killed and stopped while they compete for a leadership. One leads at a time, with a fence."""
+"""Processes are killed and paused while they compete for a leadership. Only one leads at a time, and its writes are
+fenced.
+"""
 
 from __future__ import annotations
 
@@ -32,9 +34,10 @@ async def holder(group: Group) -> str:
 @pytest.mark.slow
 @pytest.mark.parametrize("rounds", [2, pytest.param(40, marks=pytest.mark.long)])
 async def test_leaders_never_overlap_under_kills_and_pauses(tmp_path: Path, rounds: int) -> None:
-    """The holder and the cluster's leader are killed, or stopped for longer than the time to live, in turn. No two
-    processes lead at the same time by their own clocks, and each leader has a greater token. At the end, every process
-    leads again."""
+    """The holder and the cluster's leader are alternately killed, or paused for longer than the TTL. No two processes
+    believe that they lead at the same time, and each new leader has a higher token. At the end, every process gets to
+    lead again.
+    """
     chance = random.Random(rounds)
     async with running_processes(tmp_path) as group:
         for process in group.running.values():
@@ -68,9 +71,10 @@ async def test_leaders_never_overlap_under_kills_and_pauses(tmp_path: Path, roun
 
 
 @pytest.mark.slow
-async def test_a_write_of_a_deposed_leader_is_refused(tmp_path: Path) -> None:
-    """The process was stopped in its body until another one had led. Its token is too small, and its block ends at its
-    next checkpoint."""
+async def test_a_deposed_leaders_write_is_rejected(tmp_path: Path) -> None:
+    """The process is paused inside its ``with`` block until another process has become the leader. Its token is then
+    stale, and the block is cancelled at its next checkpoint.
+    """
     async with running_processes(tmp_path) as group:
         await group.leader()
         late = group["a"].post("write_late", ttl_s=TTL_S)

@@ -1,4 +1,6 @@
-"""Where file locks do not exclude, a process leaves a data directory alone while its peer answers."""
+"""On file systems whose locks are not exclusive, a process does not touch a data directory while that directory's peer
+responds.
+"""
 
 import contextlib
 import os

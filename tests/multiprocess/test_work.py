@@ -1,4 +1,6 @@
-"""A queue and a registry in real processes, some of which are killed or stopped. The check uses their records."""
+"""A queue and a service registry in real processes, some of which are killed or paused. The checks use what the
+processes recorded.
+"""
 
 from __future__ import annotations
 
@@ -92,8 +94,9 @@ async def work(group: Group, node_id: str) -> None:
 @pytest.mark.parametrize("rounds", [3, pytest.param(45, marks=pytest.mark.long)])
 @pytest.mark.posix("pauses processes with SIGSTOP")
 async def test_queued_work_is_done_despite_kills_and_pauses(tmp_path: Path, rounds: int) -> None:
-    """The leader is killed, a consumer is stopped for longer than a lease, and a consumer is killed, in turn. Every
-    item whose put has returned is delivered, no acknowledged one again, and none is left."""
+    """In turn, the leader is killed, a consumer is paused for longer than its lease, and a consumer is killed. Every
+    item whose put returned is delivered, no acknowledged item is redelivered, and none is left in the queue.
+    """
     chance = random.Random(3)
     stopped: set[int] = set()
     async with running_processes(tmp_path, program="worker.py") as group:
@@ -141,9 +144,10 @@ async def wait_listed(group: Group) -> None:
 
 
 @pytest.mark.slow
-async def test_a_killed_process_is_unlisted_in_time_and_one_that_leaves_at_once(tmp_path: Path) -> None:
-    """The others remove a killed leader when its lease has ended. They remove a process that leaves its block much
-    earlier than that: here, its lease would last ten times as long as the test waits."""
+async def test_a_service_is_unlisted_on_lease_expiry_if_killed_and_at_once_if_it_exits(tmp_path: Path) -> None:
+    """The process that exits its ``with`` block has a TTL ten times as long as the test waits, so expiry cannot explain
+    its removal.
+    """
     async with running_processes(tmp_path, program="worker.py") as group:
         leader = await group.leader()
         staying, leaving = sorted(set("abc") - {leader})

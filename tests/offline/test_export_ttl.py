@@ -119,7 +119,7 @@ KEPT = {
 
 
 @pytest.mark.parametrize("operation", KEPT)
-async def test_what_each_operation_keeps(tmp_path, operation):
+async def test_backup_export_and_clear_keep_the_data_that_the_manual_lists(tmp_path, operation):
     backup, new = tmp_path / "backup", tmp_path / "new"
     async with Cluster("a", machine=(machine := Total())) as cluster:
         await cluster.propose(b"7")

@@ -1,4 +1,4 @@
-"""The loss of each single file of a data directory: what is whole can be reached, and what is not is reported."""
+"""Each file of a data directory is deleted in turn. Intact data stays accessible, and lost data is reported."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ KEYS = 18
 async def test_start_verify_and_export_agree_on_each_lost_file(
     autojump_clock: trio.abc.Clock, tmp_path: Path, snapshots: tuple[int, ...], compacted: bool
 ) -> None:
-    """A start, ``verify`` and ``export`` agree. Only the end of the log can be missing without an error."""
+    """Only the loss of the last log segment can lose data without an error."""
     async with running("a", disks=tmp_path, settings=SETTINGS, trailing_entries=1 if compacted else 1000) as peers:
         for number in range(KEYS):
             await peers["a"].store.put(str(number), bytes(1500))
@@ -55,8 +55,10 @@ async def test_start_verify_and_export_agree_on_each_lost_file(
             shutil.rmtree(directory)
 
 
-async def test_the_tools_need_no_meta(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
-    """The address is the last recorded one. A restored directory needs no first start for that."""
+async def test_verify_export_and_recover_work_without_the_meta_file(
+    autojump_clock: trio.abc.Clock, tmp_path: Path
+) -> None:
+    """Recovery uses the last recorded address. This also works for a restored directory that has never been started."""
     async with running("a", disks=tmp_path) as peers:
         await peers["a"].store.put("key", 1)
         await peers["a"].backup(tmp_path / "backup")

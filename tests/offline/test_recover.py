@@ -1,4 +1,4 @@
-"""Recovery of a lost majority: the data of one survivor becomes a new cluster, with another id."""
+"""Quorum recovery: one survivor's data becomes a new cluster with a different id."""
 
 from __future__ import annotations
 
@@ -159,8 +159,7 @@ def reopen(directory: Path, network: MemoryNetwork | None = None) -> Cluster:
 
 
 async def test_recovery_keeps_all_entries_of_the_survivor(root: Path) -> None:
-    """The new cluster has all entries of the survivor, also those not known to be committed, and no entry that only the
-    others had."""
+    """This includes entries not known to be committed. Entries that only the other members had are lost."""
     recovered = recover(root / "a", dict.fromkeys("abc"), settings=SETTINGS)
     assert recovered.survivor.uncertain >= 1
     expected = {"both": "before", "tail": "of a", **{f"key/{number - 5}": number for number in range(6, 10)}}
@@ -213,7 +212,7 @@ async def test_a_recovered_peer_works_normally(root: Path) -> None:
 
 @pytest.mark.portable
 async def test_a_peer_of_the_old_cluster_is_rejected(root: Path) -> None:
-    """If it returns with its old data, under an id that the new cluster has too, both sides reject each other."""
+    """It returns with its old data, under a node id that the new cluster also uses, and cannot write."""
     recover(root / "a", dict.fromkeys("abc"), settings=SETTINGS)
     network = MemoryNetwork()
     async with reopen(root / "a", network) as survivor:
@@ -226,7 +225,7 @@ async def test_a_peer_of_the_old_cluster_is_rejected(root: Path) -> None:
 
 
 async def test_empty_peers_join_the_recovered_cluster(root: Path) -> None:
-    """Under their old ids and addresses, they receive all data, and become voters by themselves."""
+    """They keep their old ids and addresses, receive all the data, and are promoted to voters automatically."""
     recover(root / "a", dict.fromkeys("abc"), settings=SETTINGS)
     network = MemoryNetwork()
 
@@ -287,7 +286,7 @@ def test_the_new_directory_begins_after_the_last_entry(tmp_path: Path) -> None:
     assert not {identity.cluster_id, identity.incarnation} & {IDENTITY.cluster_id, IDENTITY.incarnation}
 
 
-def test_commands_stay_exactly_once(tmp_path: Path) -> None:
+def test_recovery_preserves_exactly_once_semantics(tmp_path: Path) -> None:
     """Sessions and their results are kept, and no new session gets an id that the lost peers may have used."""
     directory = make(tmp_path / "a", [REGISTER, put("key", 1, session=1, sequence=5)])
     recover(directory, {"a": None}, settings=SETTINGS)
@@ -321,7 +320,7 @@ REMOVED = MembershipChange((MemberChange(ChangeKind.REMOVE, "c"),))
 def test_the_named_nodes_become_members(
     tmp_path: Path, members: Mapping[str, str | None], expected: dict[str, str]
 ) -> None:
-    """The named nodes are members, at the given address or else at the last one in the log, committed or not."""
+    """Each gets the given address, or else its last address in the log, whether or not that was committed."""
     directory = make(tmp_path / "a", [put("key", 1), MOVED, ADDED, REMOVED])
     after = recover(directory, members, settings=SETTINGS).members
     assert expected == {node_id: record.address for node_id, record in after.members.items()}
@@ -342,8 +341,9 @@ def test_the_named_nodes_become_members(
         ({"a": None, "": "memory-x"}, "has no node id"),
     ],
 )
-def test_invalid_members_are_rejected(tmp_path: Path, members: Mapping[str, str | None], reason: str) -> None:
-    """Invalid members are rejected before anything is changed."""
+def test_invalid_members_are_rejected_before_anything_is_changed(
+    tmp_path: Path, members: Mapping[str, str | None], reason: str
+) -> None:
     directory = make(tmp_path / "a", [put("key", 1), REMOVED])
     with pytest.raises(ConfigurationError, match=reason):
         recover(directory, members)
@@ -372,7 +372,7 @@ def test_a_separate_listen_address_is_kept(
 
 
 def test_a_peer_needs_an_address_if_there_are_other_members(tmp_path: Path) -> None:
-    """A peer without an address can be recovered alone, but needs an address if there are other members."""
+    """A peer without an address can still be recovered as the only member."""
     identity = Identity("old-cluster", "alone", "old-incarnation", "", "")
     directory = make(tmp_path / "alone", [put("key", 1)], identity=identity)
     with pytest.raises(ConfigurationError, match="has no address for 'alone'"):
@@ -401,8 +401,10 @@ class Tally(StateMachine):
 
 
 @pytest.mark.parametrize("in_snapshot", [False, True])
-async def test_the_applications_machine_is_replayed(tmp_path: Path, in_snapshot: bool) -> None:
-    """The application's code replays its commands from the log or a snapshot, and positions continue to grow."""
+async def test_recovery_replays_a_custom_state_machine(tmp_path: Path, in_snapshot: bool) -> None:
+    """Recovery needs the application's code to rebuild the state from the log or a snapshot. Positions keep
+    increasing.
+    """
     async with Cluster("a", data_dir=tmp_path / "a", machine=Tally(), settings=SETTINGS) as cluster:
         before = [await cluster.propose(b"count") for _ in range(3)][-1]
         if in_snapshot:
@@ -439,8 +441,9 @@ def missing(directory: Path) -> None:
 
 
 @pytest.mark.parametrize("prepare", [missing, empty, opened, initialized])
-def test_a_wrong_path_is_an_error(tmp_path: Path, prepare: Callable[[Path], None]) -> None:
-    """A wrong path is an error, and is not created."""
+def test_recovering_a_path_without_data_fails_and_creates_nothing(
+    tmp_path: Path, prepare: Callable[[Path], None]
+) -> None:
     directory = tmp_path / "parent" / "a"
     directory.parent.mkdir()
     prepare(directory)
@@ -465,7 +468,7 @@ async def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.posix("compares user IDs")
 def test_recovery_must_run_as_the_owner_of_the_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The command must run as the owner of the directory, so that the application can open the new files."""
+    """Otherwise, the application could not open the new files."""
     directory = make(tmp_path / "a", [put("key", 1)])
     owner = os.geteuid()
     monkeypatch.setattr(os, "geteuid", lambda: owner + 1)
@@ -474,8 +477,8 @@ def test_recovery_must_run_as_the_owner_of_the_directory(tmp_path: Path, monkeyp
 
 
 @pytest.mark.posix("creates a symbolic link, which requires a privilege on Windows")
-def test_a_path_may_be_a_link(tmp_path: Path) -> None:
-    """The target of a symbolic link is replaced, and the link then leads to the new directory."""
+def test_recovery_through_a_symlink_replaces_its_target(tmp_path: Path) -> None:
+    """The link then points to the new directory."""
     directory = make(tmp_path / "disk", [put("key", 1)])
     (tmp_path / "a").symlink_to(directory)
     recovered = recover(tmp_path / "a", {"a": None})
@@ -548,8 +551,9 @@ def attempt(directory: Path, filesystem: OsFileSystem) -> bool:
 @pytest.mark.fast_cases(first=0)
 @pytest.mark.parametrize("error", [CrashError, slow(StorageError)])
 def test_an_interrupted_recovery_loses_nothing_and_can_be_repeated(tmp_path: Path, error: type[Exception]) -> None:
-    """The process may end, or the disk fail, before each call of the file system. The old data is then under its own
-    name or the kept one, or the new directory is complete. A second recovery succeeds."""
+    """The process crashes, or the disk fails, before each file system call in turn. The old data is always intact,
+    under either its original name or the kept name, and a second recovery succeeds.
+    """
     template = make(tmp_path / "template", [put("key", 1)])
     before = files(template)
     done = False

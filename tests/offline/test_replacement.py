@@ -1,4 +1,4 @@
-"""A directory is replaced by another one. The old data stays available, also if the replacement is interrupted."""
+"""Replacing a data directory keeps the old data available, even if the replacement is interrupted."""
 
 from __future__ import annotations
 
@@ -64,8 +64,9 @@ def test_an_interrupted_replacement_is_rolled_back(tmp_path: Path, found: dict[s
 
 
 def test_a_directory_created_meanwhile_prevents_the_rollback(tmp_path: Path) -> None:
-    """If another process has created the directory between the two renames, nothing is changed, and the error names the
-    place of the data."""
+    """If another process created the directory between the two renames, nothing is changed, and the error says where
+    the data is.
+    """
     found = {"a": "somebody's", "a.recovering-T": "new", "a.before-recover-T": "old"}
     for name, content in found.items():
         fill(tmp_path / name, content)
@@ -75,7 +76,7 @@ def test_a_directory_created_meanwhile_prevents_the_rollback(tmp_path: Path) -> 
 
 
 def test_a_directory_that_is_made_between_the_renames_is_not_overwritten(tmp_path: Path) -> None:
-    """The second rename fails, and the error names the place of the data."""
+    """The second rename fails, and the error says where the data is."""
 
     class Hasty(OsFileSystem):
         def sync_directory(self, path: Path) -> None:
@@ -91,7 +92,7 @@ def test_a_directory_that_is_made_between_the_renames_is_not_overwritten(tmp_pat
 
 
 def test_a_kept_directory_is_never_overwritten(tmp_path: Path) -> None:
-    """A second replacement with the same time stamp does not overwrite the kept directory."""
+    """This could otherwise happen if two replacements had the same timestamp."""
     fill(tmp_path / "a", "old")
     replacement = Replacement(FILES, tmp_path / "a", "T")
     replacement.kept.mkdir()

@@ -1,4 +1,4 @@
-"""A new cluster is created from a backup or an export, with all its data and another cluster id."""
+"""Creating a new cluster from a backup or an export. It has all the data, and a different cluster id."""
 
 from __future__ import annotations
 
@@ -139,7 +139,7 @@ async def test_separately_restored_peers_form_one_cluster(backup: Path, tmp_path
 
 
 def test_the_cluster_id_depends_on_state_members_and_name(backup: Path, tmp_path: Path) -> None:
-    """The cluster id depends on the state, the members and the name. That of a single peer is random."""
+    """A single-node cluster gets a random id."""
     other = tmp_path / "other.backup"
     trio.run(back_up, replica_with({"a": 2}), IDENTITY, other)
     ids = [
@@ -168,7 +168,7 @@ def test_sessions_are_not_restored(backup: Path, tmp_path: Path) -> None:
 
 
 async def test_a_custom_machine_is_restored_without_its_code(tmp_path: Path) -> None:
-    """The command restores the state of a StateMachine without its code, and the machine continues from there."""
+    """The application's StateMachine then continues from the restored state."""
     machine = Total()
     replica = replica_with({"a": 1}, machine)
     replica.apply(Envelope(CommandKind.CUSTOM, 0, 0, 0, b"41").encode())
@@ -200,7 +200,7 @@ def test_a_damaged_backup_restores_nothing(backup: Path, tmp_path: Path) -> None
 
 
 def test_a_non_empty_directory_is_rejected(backup: Path, tmp_path: Path) -> None:
-    """A directory with data is rejected, whether it is that of a peer, in use, or something else."""
+    """This covers a stopped peer's directory, one that is in use, and one with unrelated files."""
     restore(backup, tmp_path / "peer", "a")
     with pytest.raises(ConfigurationError, match="belongs to 'a' of cluster"):
         restore(backup, tmp_path / "peer", "b")
@@ -235,10 +235,9 @@ def test_empty_and_unfinished_directories_are_accepted(backup: Path, tmp_path: P
         ("", None, "a member has no node id"),
     ],
 )
-def test_invalid_members_are_rejected(
+def test_invalid_members_are_rejected_before_the_directory_is_created(
     backup: Path, tmp_path: Path, node_id: str, members: dict[str, str] | None, reason: str
 ) -> None:
-    """Invalid members are rejected, and no directory is created."""
     with pytest.raises(ConfigurationError, match=reason):
         restore(backup, tmp_path / "new", node_id, members=members)
     assert not (tmp_path / "new").exists()
@@ -263,7 +262,7 @@ class FailingFileSystem(OsFileSystem):
 
 @pytest.mark.parametrize("fails", [False, True])
 async def test_a_cancelled_or_failed_backup_leaves_nothing(tmp_path: Path, fails: bool) -> None:
-    """A cancelled or failed backup leaves no file, keeps an older one, and leaves no revision pinned."""
+    """No temporary file remains, an older backup is kept, and no revision stays pinned."""
     replica = replica_with({f"key/{number}": "." * 900 for number in range(2000)})
     (tmp_path / "backup").write_bytes(b"old")
     if fails:
@@ -358,7 +357,7 @@ async def test_leased_keys_are_not_exported(tmp_path: Path) -> None:
 
 @pytest.mark.portable
 async def test_leases_expire_after_a_restore(tmp_path: Path, mock_clock: trio.testing.MockClock) -> None:
-    """The new leader grants each lease its full time once more. Then it expires."""
+    """The new leader grants the lease its full TTL once more, and then it expires."""
 
     async def skip(seconds: float) -> None:
         """The clock jumps only here: it would not wait for the disk."""
@@ -384,8 +383,7 @@ async def test_leases_expire_after_a_restore(tmp_path: Path, mock_clock: trio.te
 @pytest.mark.skipif(not WINDOWS and os.geteuid() != 0, reason="only root can give files away")
 @pytest.mark.posix("changes the owner of files")
 async def test_files_created_by_root_belong_to_the_directory_owner(backup: Path, tmp_path: Path) -> None:
-    """The owner of the directory, or of its parent, owns the new files, so that the service can start as another
-    user."""
+    """If the directory does not exist yet, its parent's owner is used. This lets the service run as a non-root user."""
     for name in ("there", "above"):
         (tmp_path / name).mkdir()
         os.chown(tmp_path / name, 1234, 1235)
@@ -399,7 +397,6 @@ async def test_files_created_by_root_belong_to_the_directory_owner(backup: Path,
 
 
 def test_an_invalid_import_creates_no_directory(tmp_path: Path) -> None:
-    """The directory is not created."""
     header = b'{"format": "replikv-export", "format-version": 1, "revision": 9223372036854775807}'
     for lines in ([b"{}"], [header], [header.replace(b"9223372036854775807", b"1"), b"{}"]):
         with pytest.raises(EncodingError):
@@ -408,7 +405,7 @@ def test_an_invalid_import_creates_no_directory(tmp_path: Path) -> None:
 
 
 async def test_an_export_omits_the_state_of_a_custom_machine(tmp_path: Path) -> None:
-    """The state of the machine is left out, and the map includes the whole log."""
+    """The exported map still reflects the whole log."""
     async with Cluster("a", data_dir=tmp_path / "a", machine=Total(), settings=SETTINGS) as cluster:
         await cluster.propose(b"41")
         await cluster.store.put("a", 1)

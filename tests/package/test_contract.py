@@ -1,7 +1,8 @@
-"""What programs are written against: names, arguments and defaults of the public classes. Added to, and never changed.
+"""The names, arguments and defaults of the public classes, which programs depend on. Add to them, but never change
+them.
 
-The contract is written as classes without bodies, and read as such. ``...`` as a default stands for any, an annotation
-for an attribute.
+The contract is written as classes with empty methods. A default of ``...`` matches any default, and an annotation
+declares an attribute.
 """
 
 from __future__ import annotations
@@ -193,7 +194,7 @@ def breaches(promised: inspect.Signature, kept: inspect.Signature) -> list[str]:
 
 @pytest.mark.parametrize("contract", CLASSES, ids=lambda contract: contract.__name__)
 def test_a_class_keeps_its_contract(contract: type) -> None:
-    """Every method exists, accepts the promised arguments, and is awaited exactly if promised."""
+    """Every method exists, accepts the promised arguments, and is async if and only if the contract says so."""
     kept = getattr(replikv, contract.__name__)
     found = {}
     for name, promised in methods(contract):
@@ -227,7 +228,7 @@ def test_errors_subclass_the_matching_builtins(name: str) -> None:
 
 
 def test_comparisons_have_five_kinds_and_four_operators() -> None:
-    """There are the five kinds of etcd, for a key or a range, and only the four operators."""
+    """The five kinds are etcd's, and each applies to a key or a range. Other operators are rejected."""
     for target in ("value", "version", "create_revision", "mod_revision", "lease"):
         for operator in ("==", "!=", "<", ">"):
             getattr(replikv.Compare, target)("key", operator, 1)

@@ -1,4 +1,4 @@
-"""Peers, the demo and the simulator under the imitations of Windows and macOS in ``other_systems/``."""
+"""Peers, the demo and the simulator under the emulations of Windows and macOS in ``other_systems/``."""
 
 from __future__ import annotations
 
@@ -84,8 +84,8 @@ systems = pytest.mark.parametrize("system", ["windows", "macos"])
 @pytest.mark.slow
 @pytest.mark.slow_cases("windows")
 @systems
-def test_peers_share_a_map_and_keep_it(system: str, tmp_path: Path) -> None:
-    """They use TCP and disks, and the commands for directories and backups work, too."""
+def test_peers_replicate_and_persist_a_map(system: str, tmp_path: Path) -> None:
+    """They use TCP and real disks. The verify, recover, restore and export commands also work."""
     program = tmp_path / "peers.py"
     program.write_text(PEERS, "utf-8")
     assert "30 True\n" == run(system, program, tmp_path)
@@ -101,7 +101,7 @@ def test_peers_share_a_map_and_keep_it(system: str, tmp_path: Path) -> None:
 @pytest.mark.slow_cases("windows")
 @systems
 def test_the_demo_runs(system: str) -> None:
-    """Its processes are started, killed and started again."""
+    """The demo starts, kills and restarts processes."""
     assert "all three replicas are identical" in run(system, "-m", "replikv", "demo")
 
 
@@ -109,7 +109,7 @@ def test_the_demo_runs(system: str) -> None:
 @pytest.mark.slow_cases("macos")
 @systems
 def test_the_simulator_runs(system: str) -> None:
-    """It uses processes that are not forked."""
+    """It starts its worker processes without forking."""
     assert "2 seeds, 0 failed" in run(system, "-m", "replikv.testing", "simulate", "--seeds", "1..2", "--jobs", "1")
 
 
@@ -117,12 +117,14 @@ def test_the_simulator_runs(system: str) -> None:
 @pytest.mark.slow_cases("windows")
 @systems
 def test_the_storage_suite_passes(system: str, tmp_path: Path) -> None:
-    """This is the public suite for storages, without crashes that leave a file open, which cannot happen there."""
+    """This is the public storage test suite, minus the crashes that leave a file open, which cannot happen on these
+    systems.
+    """
     suite = TESTS / "storage" / "test_storage_suite.py"
     run_pytest(system, tmp_path, "-k", "OfTinySegments and not half_a", suite)
 
 
 @pytest.mark.slow
-def test_snapshot_that_is_read_is_removed_later(tmp_path: Path) -> None:
-    """Windows does not delete an open file. A later snapshot deletes it."""
+def test_on_windows_a_snapshot_that_is_being_read_is_deleted_later(tmp_path: Path) -> None:
+    """Windows cannot delete an open file, so a later snapshot deletes it."""
     run_pytest("windows", tmp_path, TESTS / "storage" / "test_snapshotter.py")

@@ -153,8 +153,8 @@ def test_the_opcodes_that_tracing_looks_for_exist() -> None:
 
 @pytest.mark.linux("asks for a stack that cannot be mapped")
 @pytest.mark.skipif(sys.maxsize < 2**62, reason="needs a 64-bit stack size")
-def test_python_reports_a_refused_thread_in_the_expected_words() -> None:
-    """With other words, Python's RuntimeError propagates, instead of the call running in the event loop."""
+def test_pythons_error_for_a_thread_that_cannot_start_has_the_expected_message() -> None:
+    """If the message changed, the RuntimeError would propagate, instead of the call running in the event loop."""
     former = threading.stack_size(2**60)
     try:
         with pytest.raises(RuntimeError, match="can't start new thread"):
@@ -262,7 +262,7 @@ def test_no_process_is_a_supervisor_without_the_frames_of_other_threads(monkeypa
     assert not MainStack().runs("")
 
 
-def test_h2_counts_the_streams_if_it_hides_them(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_h2s_own_stream_count_is_used_if_its_streams_attribute_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(h2.connection.H2Connection, "open_inbound_streams", 3)
     state = _H2State()
     del state.streams

@@ -28,7 +28,7 @@ CONTRACTS: list[dict[str, Any]] = tomllib.loads((PACKAGE.parent / "pyproject.tom
 
 
 def test_the_package_exports_exactly_its_public_names() -> None:
-    """``__all__`` has all names of the package except its modules. Ruff sorts it."""
+    """``__all__`` lists every public name in the package except its submodules. Ruff keeps it sorted."""
     present = [
         name
         for name in dir(replikv)
@@ -38,13 +38,12 @@ def test_the_package_exports_exactly_its_public_names() -> None:
 
 
 def test_an_unknown_name_raises_attribute_error() -> None:
-    """As in a module that imports its names at once."""
+    """The package imports its names lazily, but raises the same error as an ordinary module."""
     with pytest.raises(AttributeError, match="module 'replikv' has no attribute 'Clustr'"):
         replikv.Clustr  # noqa: B018
 
 
 def test_the_recipes_export_exactly_their_public_names() -> None:
-    """The same holds for the recipes."""
     present = {
         name
         for name in dir(recipes)
@@ -54,7 +53,7 @@ def test_the_recipes_export_exactly_their_public_names() -> None:
 
 
 def test_every_error_is_public() -> None:
-    """Every error that is raised on purpose has a public name, and ReplikvError as its root."""
+    """Every error that is raised deliberately is exported, and derives from ReplikvError."""
     assert set(errors.__all__) <= set(replikv.__all__)
     for name in errors.__all__:
         assert issubclass(getattr(replikv, name), replikv.ReplikvError)
@@ -84,7 +83,7 @@ def test_a_public_name_is_documented(package: types.ModuleType, name: str) -> No
 
 @pytest.mark.slow
 def test_the_library_imports_without_extras() -> None:
-    """Without any extra, all three faces, the recipes, the tools for tests and the command line can be imported."""
+    """All three APIs, the recipes, the testing tools and the CLI can be imported with no extras installed."""
     extras = tomllib.loads((PACKAGE.parent / "pyproject.toml").read_text("utf-8"))["project"]["optional-dependencies"]
     packages = {
         re.split(r"[^\w-]", requirement)[0].replace("-", "_")
@@ -160,7 +159,9 @@ def test_only_layers_above_the_cluster_import_the_top_level_package() -> None:
 @pytest.mark.completeness
 @pytest.mark.parametrize("module", [module for module in MODULES if module.startswith("recipes/")])
 def test_recipes_import_only_public_names(module: str) -> None:
-    """They may also import each other, ``store/lowlevel/``, and a few utilities that are unaware of peers."""
+    """The exceptions are other recipes and a few utilities that know nothing about peers. Applications can therefore
+    write their own recipes.
+    """
     own = {name for name in imports_of(module) if name.split(".")[0] == "replikv"}
     own -= {
         "replikv.process.logs",

@@ -1,4 +1,4 @@
-"""The README's programs and commands, on this system and under the imitations in ``other_systems/``."""
+"""The README's programs and commands, on this system and under the emulations in ``other_systems/``."""
 
 import contextlib
 import os

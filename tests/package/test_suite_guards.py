@@ -1,4 +1,4 @@
-"""What keeps one test of this suite from hanging the run, or from affecting the tests of other modules."""
+"""Guards that stop one test from hanging the run or affecting tests in other modules."""
 
 import pytest
 from support.sample_suite import run_samples

@@ -85,7 +85,9 @@ async def in_tests() -> int:
 
 @pytest.mark.slow
 def test_objects_and_functions_keep_their_types(tmp_path):
-    """On all three faces. A function that cannot be a job is an error, but returning inside ``with`` is not."""
+    """This holds for all three APIs. A function that cannot be a job is a type error, but returning inside ``with`` is
+    not.
+    """
     pytest.importorskip("mypy")
     files = {face: tmp_path / f"on_{face[-3:]}.py" for face in ("replikv", "replikv.aio", "replikv.blocking")}
     for face, file in files.items():

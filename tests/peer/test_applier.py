@@ -1,4 +1,4 @@
-"""Committed entries are applied in slices: in order, each command once, and the state always belongs to an index."""
+"""Committed entries are applied in time slices, in order and exactly once, and the applied index tracks the state."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def test_entries_are_applied_in_order(record: Record) -> None:
     assert [] == record.apply()
 
 
-def test_a_slice_ends_between_commands_and_goes_on_there(record: Record) -> None:
+def test_a_time_slice_can_end_mid_entry_and_the_next_resumes_there(record: Record) -> None:
     """A long entry takes several slices, and counts as applied after its last command."""
     count = 6 * COMMANDS_PER_CLOCK_CHECK + 1
     record.applier.add([entry(1, count), entry(2, 1)])
@@ -84,8 +84,7 @@ def test_a_slice_ends_between_commands_and_goes_on_there(record: Record) -> None
     assert count + 1 == record.replica.position
 
 
-def test_a_slice_has_at_least_one_step(record: Record) -> None:
-    """Even if its time is over at the beginning, it makes progress."""
+def test_a_time_slice_makes_progress_even_if_its_deadline_has_passed(record: Record) -> None:
     record.applier.add([entry(1, 1)])
     assert [1] == record.apply(looks=0)
 
@@ -104,7 +103,7 @@ def test_a_snapshot_replaces_pending_entries(record: Record) -> None:
 
 
 def test_the_rest_of_a_partly_applied_entry_comes_next(record: Record) -> None:
-    """If the replica ends a part early, the rest of the entry is applied in the same slice."""
+    """If the replica returns early after a large command, the rest of the entry is applied in the same time slice."""
     record.applier.add([Entry(1, 1, pack_commands([large(number) for number in range(3)]))])
     assert [1] == record.apply()
     assert [1, 1, 1] == record.told

@@ -1,5 +1,4 @@
-"""What a leader proposes for all replicas by itself: versions that every member knows, and the limits of its
-settings."""
+"""The settings that a leader proposes automatically: the versions that every member supports, and its own limits."""
 
 from __future__ import annotations
 
@@ -124,7 +123,7 @@ LIMITS = limits_of(SETTINGS)
 
 
 def test_the_first_leader_proposes_an_upgrade_and_the_limits() -> None:
-    """It proposes an UPGRADE and then the limits, once, even if a founding member has never started."""
+    """It proposes each once, in that order, even if an initial member has never started."""
     leader = Leader({"b": {}, "c": knowing(1)})
     assert [Versions(1, 0), LIMITS] == leader.tick()
     assert (Versions(1, 0), LIMITS) == (
@@ -149,7 +148,7 @@ def test_the_first_leader_proposes_an_upgrade_and_the_limits() -> None:
     ],
 )
 def test_the_highest_common_versions_take_effect(others: list[dict[str, str]], expected: Versions) -> None:
-    """These are the highest common versions. Members that were never connected do not count for the first UPGRADE."""
+    """Members that have never connected are ignored for the first UPGRADE."""
     leader = Leader(dict(zip("bcd", others, strict=False)), Machine())
     leader.tick()
     assert expected == leader.replica.cluster_settings.versions
@@ -211,8 +210,8 @@ def test_proposals_wait_until_entries_of_earlier_leaders_are_applied() -> None:
     assert left + 2 == leader.node.raft.log.last_index()
 
 
-def test_limits_are_proposed_once_in_a_leadership() -> None:
-    """Otherwise, two leaders with different settings could alternate for ever."""
+def test_limits_are_proposed_once_per_term() -> None:
+    """Otherwise, two leaders with different settings could alternate forever."""
     leader = Leader({})
     leader.tick()
     leader.replica.cluster_settings.limits = Limits()

@@ -166,7 +166,7 @@ def test_replicas_are_compared_at_a_common_position() -> None:
 
 
 def test_two_differing_replicas_both_continue() -> None:
-    """Both continue, and both report the difference."""
+    """Neither is outvoted, and both report the difference."""
     members = Members("ab")
     for node_id in "ab":
         members[node_id].replica.apply(add(1 if node_id == "a" else 9))
@@ -179,7 +179,7 @@ def test_two_differing_replicas_both_continue() -> None:
 
 
 def test_no_replica_stops_without_an_agreeing_majority() -> None:
-    """This happens if all three differ, for example because the machine reads a clock."""
+    """All three replicas differ, as they would if the state machine read a clock."""
     members = Members()
     for number, member in enumerate(members.all.values()):
         member.replica.apply(add(1 + number))
@@ -213,8 +213,8 @@ def test_in_a_joint_configuration_both_halves_must_agree() -> None:
     assert "" == members.stopped
 
 
-def test_the_report_ends_when_a_replica_agrees_again() -> None:
-    """After a restart or a new snapshot, its digests are right again, and the report ends."""
+def test_a_divergence_is_cleared_when_the_replica_agrees_again() -> None:
+    """Its digests match again after it installs a snapshot."""
     members = Members("ab")
     for node_id in "ab":
         members[node_id].replica.apply(add(1 if node_id == "a" else 9))
@@ -240,7 +240,6 @@ def test_older_members_are_sent_no_digests() -> None:
     ("sender", "made"), [pytest.param("b", FORMAT + 1, id="another format"), pytest.param("z", FORMAT, id="a stranger")]
 )
 def test_digests_of_other_formats_and_non_members_are_ignored(sender: str, made: int) -> None:
-    """Digests of another format, or from nodes that are not members, are ignored."""
     member = Members("abc")["a"]
     member.apply(LOG, INTERVAL)
     member.divergence_check.handle(sender, Digest(made, INTERVAL, StateDigest(b"x" * 16, NO_DIGEST)))
@@ -249,7 +248,7 @@ def test_digests_of_other_formats_and_non_members_are_ignored(sender: str, made:
 
 
 def test_digests_of_unknown_positions_are_ignored() -> None:
-    """Digests for positions that this replica never noted, or has dropped, are ignored and not kept."""
+    """A position is unknown if this replica has passed it and has no digest for it."""
     member = Members("abc")["a"]
     member.apply(LOG, 2 * INTERVAL)
     for position in (1, INTERVAL - 1, INTERVAL + 1):
@@ -259,7 +258,7 @@ def test_digests_of_unknown_positions_are_ignored() -> None:
 
 @pytest.mark.slow
 def test_kept_digests_are_bounded() -> None:
-    """This holds for any number of digests of past and future positions, right or wrong."""
+    """This holds for any number of mismatching digests, at past and future positions."""
     members = Members("abc")
     member = members["a"]
     member.apply(LOG, len(LOG))
@@ -273,8 +272,7 @@ def test_kept_digests_are_bounded() -> None:
     assert 2 == len(divergence_check.divergences)
 
 
-def test_the_report_about_a_removed_member_ends() -> None:
-    """The report about a removed member ends."""
+def test_a_divergence_is_cleared_when_the_member_is_removed() -> None:
     members = Members("ab")
     for node_id in "ab":
         members[node_id].replica.apply(add(1 if node_id == "a" else 9))
@@ -288,7 +286,6 @@ def test_the_report_about_a_removed_member_ends() -> None:
 
 @pytest.mark.parametrize("size", range(2, 42, 8))
 def test_a_truncated_frame_is_invalid(size: int) -> None:
-    """A truncated frame is invalid."""
     frame = encode_digest(Digest(FORMAT, INTERVAL, StateDigest(b"x" * 16, NO_DIGEST)))
     assert FrameKind.DIGEST == frame[0]
     assert Digest(FORMAT, INTERVAL, StateDigest(b"x" * 16, NO_DIGEST)) == decode(frame, "b", "a")
@@ -303,8 +300,9 @@ def test_a_truncated_frame_is_invalid(size: int) -> None:
 @settings(max_examples=60)
 @given(st.integers(0, 2**32), st.booleans())
 def test_only_the_diverged_replica_stops_under_faults(seed: int, one_is_odd: bool) -> None:
-    """Frames are lost, repeated and late, and replicas restart from each other's snapshots. No correct replica stops,
-    and after the faults, the wrong one does."""
+    """Frames are lost, duplicated and delayed, and replicas restart or install each other's snapshots. No correct
+    replica stops, and the diverged one stops once the faults are over.
+    """
     chance = random.Random(seed)
     members = Members("abc", "x")
     under_way: list[tuple[str, str, bytes]] = []

@@ -114,8 +114,8 @@ async def test_queued_writes_share_one_batch() -> None:
     assert [writes[:1], writes[1:]] == storage.batches
 
 
-async def test_a_write_without_content_keeps_its_place_and_costs_no_sync() -> None:
-    """Its responses depend on the writes before it. If there are none, they are sent at once."""
+async def test_an_empty_write_completes_in_order_without_a_sync() -> None:
+    """Its responses depend on earlier writes. If none are pending, it completes immediately."""
     storage = Recorder()
     empty = Write()
     async with running(storage) as (persister, woken):
@@ -161,8 +161,7 @@ async def test_release_comes_after_the_writes_before_it() -> None:
     assert [[write(1)], [write(2), write(3)], 7] == storage.batches
 
 
-async def test_a_full_disk_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    """While there is no room, nothing is acknowledged and nothing is lost. Then the writes continue."""
+async def test_a_write_is_retried_until_the_full_disk_has_space(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "FULL_RETRY_S", 0.001)
     storage = Recorder()
     storage.errors = [StorageFullError("no room") for _ in range(3)]
@@ -188,7 +187,7 @@ async def test_a_full_disk_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
         assert not persister.full
 
 
-async def test_a_failure_ends_the_persister_and_completes_nothing() -> None:
+async def test_a_write_error_stops_the_persister_without_acknowledging_the_batch() -> None:
     """It is unknown which bytes are on the disk, so neither this batch nor a later one is acknowledged or repeated."""
     storage = Recorder()
     with pytest.raises(ExceptionGroup) as caught:  # noqa: PT012  # the block raises
@@ -205,7 +204,6 @@ async def test_a_failure_ends_the_persister_and_completes_nothing() -> None:
 
 
 async def test_queued_writes_are_written_at_close() -> None:
-    """A peer that closes writes its queue first."""
     storage = Recorder()
     async with running(storage) as (persister, _):
         storage.gate.clear()
@@ -246,7 +244,7 @@ async def test_closing_on_a_full_disk_leaves_no_gap(
 
 
 async def test_a_hanging_disk_does_not_block_closing() -> None:
-    """Closing respects its time limit. The thread ends when the disk answers."""
+    """Closing respects its timeout. The thread exits once the disk responds."""
     storage = Recorder()
     with trio.fail_after(10.0):
         async with running(storage, shutdown_timeout_s=0.02) as (persister, _):
@@ -260,8 +258,7 @@ async def test_a_hanging_disk_does_not_block_closing() -> None:
     assert [[write(1)]] == storage.batches
 
 
-async def test_without_a_disk_a_write_is_complete_at_once() -> None:
-    """It is completed in the turn of the caller, without a thread."""
+async def test_an_in_memory_write_completes_synchronously() -> None:
     storage = Recorder(blocking=False)
     async with running(storage) as (persister, _):
         persister.submit(write(1))

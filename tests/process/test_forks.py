@@ -1,4 +1,6 @@
-"""A forked child closes the files and sockets of its parent's peers, and never affects them, however it ends."""
+"""A forked child closes the files and sockets of its parent's peers, and never affects those peers, however
+it exits.
+"""
 
 from __future__ import annotations
 
@@ -101,7 +103,9 @@ def program(tmp_path: Path) -> Run:
 @pytest.mark.slow
 @pytest.mark.linux("reads /proc")
 def test_a_forked_worker_has_no_open_files_and_its_calls_raise(program: Run) -> None:
-    """It has no open file of the data directories. Each use of the cluster raises an error that explains what to do."""
+    """No file in the data directories stays open, and every use of the cluster raises an error that mentions
+    the fork.
+    """
     child = """
         async with cluster.store.lease(60) as lease:
             worker = multiprocessing.get_context("fork").Process(target=check, args=(cluster, lease))
@@ -133,8 +137,8 @@ def test_the_parent_survives_any_exit_of_a_child(program: Run, end: str, status:
 
 
 @pytest.mark.slow
-def test_a_child_has_a_cluster_of_its_own(program: Run) -> None:
-    """A child that was forked by a thread without an event loop can run a cluster."""
+def test_a_forked_child_can_run_its_own_cluster(program: Run) -> None:
+    """The child is forked from a thread that has no event loop."""
     child = """
         def fork():
             child = os.fork()
@@ -153,9 +157,10 @@ def test_a_child_has_a_cluster_of_its_own(program: Run) -> None:
 
 
 @pytest.mark.slow
-def test_a_child_that_calls_into_the_loop_of_its_parent_is_refused(program: Run) -> None:
-    """A call by trio.from_thread raises an error, because it would never get an answer. A worker thread of trio ends
-    normally."""
+def test_a_call_from_a_child_into_its_parents_event_loop_raises(program: Run) -> None:
+    """A call through ``trio.from_thread`` would otherwise hang forever. The trio worker thread in the child exits
+    normally.
+    """
     child = """
         token = trio.lowlevel.current_trio_token()
         def fork():
@@ -176,8 +181,8 @@ def test_a_child_that_calls_into_the_loop_of_its_parent_is_refused(program: Run)
 
 
 @pytest.mark.slow
-def test_a_worker_is_ended_by_the_signal_that_ends_the_block_of_its_parent(program: Run) -> None:
-    """The signal ends the worker at any moment after the fork, and the parent still handles it."""
+def test_sigterm_terminates_a_worker_forked_inside_stop_on_signal(program: Run) -> None:
+    """This holds however soon after the fork the signal arrives, and the parent still handles its own SIGTERM."""
     child = """
         import signal, time
         from replikv import stop_on_signal
@@ -218,8 +223,8 @@ trio.run(main)
 
 
 @pytest.mark.slow
-async def test_a_peer_starts_again_while_a_worker_of_its_last_process_lives(tmp_path: Path) -> None:
-    """After the parent was killed, its directory and port are free at once."""
+async def test_a_killed_peer_can_restart_while_its_forked_worker_is_still_alive(tmp_path: Path) -> None:
+    """The orphaned worker holds neither the data directory's lock nor the port."""
     [port] = free_ports(1)
     parent = subprocess.Popen(  # noqa: ASYNC220  # the test is about its end
         [sys.executable, "-c", PARENT, f"127.0.0.1:{port}"],

@@ -1,4 +1,4 @@
-"""Log lines: where they are written, their form, and how often an equal cause is logged."""
+"""Log lines: where they are written, how they are formatted, and how duplicates are rate-limited."""
 
 from __future__ import annotations
 
@@ -79,8 +79,8 @@ def run(*, before: str = "pass", within: str = "pass") -> tuple[str, str]:
 
 
 @pytest.mark.portable
-def test_without_configuration_only_warnings_are_written_and_to_standard_error() -> None:
-    """Standard output belongs to the application. Lower levels are not written."""
+def test_by_default_only_warnings_and_errors_are_written_to_stderr() -> None:
+    """Standard output belongs to the application."""
     output, errors = run()
     assert "" == output
     assert "a subscription's callback failed" in errors
@@ -89,8 +89,8 @@ def test_without_configuration_only_warnings_are_written_and_to_standard_error()
 
 
 @pytest.mark.slow
-def test_the_standard_librarys_levels_and_handlers_count() -> None:
-    """``replikv`` is the parent of all loggers of the library."""
+def test_standard_library_levels_and_handlers_are_respected() -> None:
+    """``replikv`` is the parent of all the library's loggers."""
     output, errors = run(before="logging.basicConfig(level=logging.INFO, stream=sys.stdout)")
     assert "INFO:replikv.driver:became leader node=a term=1" in output
     assert "" == errors
@@ -99,7 +99,7 @@ def test_the_standard_librarys_levels_and_handlers_count() -> None:
 
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("when", ["before", "within"])
-def test_structlog_is_followed_once_it_is_configured(when: str) -> None:
+def test_structlog_is_used_once_it_is_configured(when: str) -> None:
     """This includes loggers that were created before the application imported it."""
     configure = "import structlog; structlog.configure(processors=[structlog.processors.JSONRenderer(default=repr)])"
     output, errors = run(**{when: configure})
@@ -112,7 +112,9 @@ def test_structlog_is_followed_once_it_is_configured(when: str) -> None:
 def test_a_logging_failure_does_not_reach_the_caller(
     records: Records, capsys: pytest.CaptureFixture[str], by: str
 ) -> None:
-    """A processor or filter may raise, or a pipe may be closed. Standard error has the failure, once for equal ones."""
+    """A processor or filter may raise, or a pipe may be closed. The failure is printed to stderr, and repeats are
+    suppressed.
+    """
 
     def fail(*_: object) -> Any:
         raise BrokenPipeError("closed")
@@ -152,8 +154,10 @@ class WithMsg(structlog.BoundLoggerBase):
     ],
 )
 @pytest.mark.parametrize("face", ["trio", "asyncio", "threads"])
-def test_lines_arrive_under_every_wrapper_class(wrapper: Any, face: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """They pass the application's processors, also where its own calls are awaited."""
+def test_logging_works_with_every_structlog_wrapper_class(
+    wrapper: Any, face: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Lines pass through the application's processors, even if its wrapper class is asynchronous."""
     structlog.configure(wrapper_class=wrapper, processors=[structlog.processors.JSONRenderer()])
 
     async def use(cluster: Any) -> None:
@@ -178,10 +182,10 @@ class UnprintableError(Exception):
 
 
 @pytest.mark.parametrize("kind", [SystemExit, asyncio.CancelledError, UnprintableError, structlog.DropEvent])
-def test_no_exception_of_logging_ends_the_thread_of_the_peers(
+def test_an_exception_during_logging_never_stops_the_peer_thread(
     records: Records, capsys: pytest.CaptureFixture[str], kind: type[BaseException]
 ) -> None:
-    """The peer serves. The lost lines are reported, unless they were dropped on purpose."""
+    """Lost lines are reported, unless they were dropped deliberately."""
 
     def fail(_: object) -> bool:
         if threading.current_thread() is threading.main_thread():
@@ -194,15 +198,15 @@ def test_no_exception_of_logging_ends_the_thread_of_the_peers(
     assert (kind is not structlog.DropEvent) == ("a replikv log line to be lost" in capsys.readouterr().err)
 
 
-def test_an_exit_during_a_line_of_the_main_thread_is_not_lost(records: Records) -> None:
-    """It may be that of a handler of SIGTERM."""
+def test_system_exit_propagates_from_a_log_call_on_the_main_thread(records: Records) -> None:
+    """It may come from a SIGTERM handler."""
     records.addFilter(lambda _: sys.exit(3))
     with pytest.raises(SystemExit):
         get_logger("test").warning("line")
 
 
-def test_an_error_without_a_repr_is_logged(records: Records) -> None:
-    """Callbacks raise the application's classes."""
+def test_an_exception_whose_repr_raises_is_still_logged(records: Records) -> None:
+    """Callbacks can raise any of the application's exception classes."""
     get_logger("test").exception("failed", exc_info=UnprintableError())
     assert ["failed"] == records.texts
 
@@ -211,7 +215,9 @@ def test_an_error_without_a_repr_is_logged(records: Records) -> None:
 
 
 def test_fields_are_in_the_text_and_on_the_record(records: Records) -> None:
-    """They are text after the event, and attributes of the record. The record has the file and line of the call."""
+    """Fields follow the event in the message, and are also attributes of the record. The record names the calling
+    function.
+    """
     get_logger("part", node="a").warning("peer refused", peer="b", reason="of another cluster", size=3)
     (record,) = records.records
     assert "peer refused node=a peer=b reason='of another cluster' size=3" == record.getMessage()
@@ -225,8 +231,8 @@ def test_values_cannot_forge_lines_or_fields(records: Records) -> None:
     assert [r"peer refused reason='x\nERROR disk=full %s' peer='b=1' empty=''"] == records.texts
 
 
-def test_a_field_may_be_named_like_an_attribute_of_records(records: Records) -> None:
-    """This covers attributes of the standard library, and of the application's record factory."""
+def test_a_field_that_clashes_with_a_record_attribute_gets_an_underscore(records: Records) -> None:
+    """This covers the standard attributes, and those that the application's record factory adds."""
     factory = logging.getLogRecordFactory()
 
     def with_node(*args: Any, **kwargs: Any) -> logging.LogRecord:
@@ -251,8 +257,7 @@ def test_an_exception_is_logged_at_the_given_level(records: Records, options: di
     assert [options.get("level", "error")] == [record.levelname.lower() for record in records.records]
 
 
-def test_an_error_comes_with_its_traceback() -> None:
-    """This holds for both libraries."""
+def test_an_exception_is_rendered_by_both_logging_and_structlog() -> None:
     log, stream = get_logger("part"), io.StringIO()
     handler = logging.StreamHandler(stream)
     logging.getLogger("replikv").addHandler(handler)
@@ -275,8 +280,10 @@ def refuse(log: Logger, reason: str, times: int = 1) -> None:
         log.bind(attempt=attempt).warning("peer refused", peer="b", reason=reason)
 
 
-def test_lines_of_one_cause_are_rate_limited(records: Records) -> None:
-    """The next line has the number of omitted ones. Bound fields may change without making another cause."""
+def test_duplicate_lines_are_rate_limited(records: Records) -> None:
+    """The next line that is written reports how many were suppressed. Lines that differ only in bound fields count as
+    duplicates.
+    """
     clock = Clock()
     log = get_logger("part", clock=clock)
     refuse(log, "secret", 100)
@@ -291,8 +298,8 @@ def test_lines_of_one_cause_are_rate_limited(records: Records) -> None:
     assert ["peer refused attempt=0 peer=b reason=secret repeated=4"] == records.texts[2:]
 
 
-def test_another_cause_is_logged_at_once(records: Records) -> None:
-    """Another reason, peer or event is another cause, and so is the same event of another owner."""
+def test_distinct_lines_are_not_rate_limited(records: Records) -> None:
+    """Lines are distinct if their reason, peer or event differs, or if they come from separate loggers."""
     log = get_logger("part", clock=Clock())
     refuse(log, "secret")
     refuse(log, "cluster")
@@ -310,8 +317,10 @@ def test_debug_lines_are_all_written(records: Records) -> None:
     assert 3 == len(records.texts)
 
 
-def test_remembered_causes_are_bounded(records: Records) -> None:
-    """If other peers cause ever new fields, further causes of an event share a line, and are counted together."""
+def test_the_number_of_distinct_lines_per_event_is_bounded(records: Records) -> None:
+    """Other peers can cause an unlimited variety of field values. Beyond CAUSES_MAX, further lines for that event count
+    as duplicates.
+    """
     clock = Clock()
     log = get_logger("part", clock=clock)
     for number in range(10 * CAUSES_MAX):

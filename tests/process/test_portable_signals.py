@@ -27,7 +27,7 @@ def test_stopping_the_server_runs_its_handler() -> None:
 
 
 @pytest.mark.parametrize("name", [name for name in ("SIGINT", "SIGTERM", "SIGBREAK") if hasattr(signal, name)])
-async def test_each_default_signal_cancels_the_block(name: str) -> None:
+async def test_each_default_signal_cancels_the_with_block(name: str) -> None:
     with stop_on_signal() as scope:
         signal.raise_signal(getattr(signal, name))
         await trio.sleep_forever()

@@ -1,4 +1,4 @@
-"""``stop_on_signal`` ends its block, and restores the former handlers."""
+"""``stop_on_signal`` cancels its ``with`` block on a signal, and restores the previous handlers."""
 
 # ruff: noqa: PT012  # a whole block raises
 
@@ -14,9 +14,10 @@ from replikv import Cluster, ClusterClosedError, ConfigurationError, stop_on_sig
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-async def test_a_signal_ends_the_block(number: signal.Signals) -> None:
-    """The block ends normally, also after several signals. The cluster inside is closed, and the former handlers are
-    restored."""
+async def test_a_signal_cancels_the_with_block(number: signal.Signals) -> None:
+    """It exits without an exception, even after several signals. The cluster inside is closed, and the previous
+    handlers are restored.
+    """
     before = [signal.getsignal(each) for each in (signal.SIGTERM, signal.SIGINT)]
     with stop_on_signal() as scope:
         async with Cluster("a") as cluster:
@@ -30,8 +31,8 @@ async def test_a_signal_ends_the_block(number: signal.Signals) -> None:
         cluster.status()
 
 
-async def test_a_block_that_ends_by_itself_leaves_nothing_behind() -> None:
-    """No handler is left, and an exception is not wrapped. Handlers of other signals are not changed."""
+async def test_handlers_are_restored_when_the_with_block_raises() -> None:
+    """The exception is not wrapped, and handlers for other signals are never changed."""
     before = signal.getsignal(signal.SIGINT)
     error = LookupError("mine")
     with pytest.raises(LookupError) as caught, stop_on_signal(signal.SIGTERM) as scope:
@@ -42,8 +43,7 @@ async def test_a_block_that_ends_by_itself_leaves_nothing_behind() -> None:
     assert signal.SIG_DFL == signal.getsignal(signal.SIGTERM)
 
 
-async def test_only_the_main_thread_gets_signals() -> None:
-    """In other threads, the call raises an error."""
+async def test_stop_on_signal_raises_outside_the_main_thread() -> None:
     refusals: list[str] = []
 
     async def try_it() -> None:

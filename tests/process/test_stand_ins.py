@@ -147,7 +147,7 @@ def test_an_exception_that_quotes_no_secret_is_passed_on_with_its_variables(logg
     assert error is logged(error)
 
 
-def test_a_long_chain_with_a_cycle_is_cut_off(logged):
+def test_a_long_exception_chain_with_a_cycle_is_truncated(logged):
     errors = [OSError(SECRET) for _ in range(100)]
     for error, cause in zip(errors, [*errors[1:], errors[0]], strict=True):
         error.__cause__ = cause

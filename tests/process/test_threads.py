@@ -1,4 +1,6 @@
-"""Calls from other threads and event loops work, or raise an error that explains what to use. The peer continues."""
+"""Calls from other threads and event loops either work, or raise an error that says what to use instead. The peer keeps
+running.
+"""
 
 from __future__ import annotations
 
@@ -117,7 +119,6 @@ async def holding() -> AsyncIterator[Held]:
 
 @pytest.mark.completeness
 def test_the_cases_cover_every_public_call() -> None:
-    """The cases cover exactly the public calls."""
     left = {"Barrier.__aexit__", "Lock.__aexit__", "Semaphore.__aexit__"}
     own = {"Cluster.__aenter__", "Cluster.__aexit__", "Cluster.run", "Cluster.shutdown", "Subscription._run"}
     required = without_missing_rows(public_names()) - left - own - OTHERWHERE
@@ -161,7 +162,7 @@ async def test_a_call_from_another_event_loop_is_refused_and_leaves_no_trace(run
 
 
 async def test_asyncio_in_the_same_thread_is_refused() -> None:
-    """A task that calls asyncio.run blocks the event loop, for which the call would wait."""
+    """A trio task that calls ``asyncio.run`` blocks the very event loop that the call would wait for."""
     with trio.fail_after(PATIENCE_S):
         async with holding() as held:
             with pytest.raises(WrongThreadError, match="a different event loop"):
@@ -170,8 +171,8 @@ async def test_asyncio_in_the_same_thread_is_refused() -> None:
 
 
 @pytest.mark.parametrize("begin", [Cluster.__aenter__, Cluster.run, Cluster.shutdown])
-def test_a_program_without_trio_gets_advice(begin: Callable[[Cluster], Awaitable[object]]) -> None:
-    """An example is a program with asyncio. The same Cluster object can be used with trio afterwards."""
+def test_using_the_trio_api_under_asyncio_suggests_replikv_aio(begin: Callable[[Cluster], Awaitable[object]]) -> None:
+    """The same Cluster object still works under trio afterwards."""
 
     async def main() -> None:
         await begin(cluster)
@@ -187,7 +188,7 @@ def test_a_program_without_trio_gets_advice(begin: Callable[[Cluster], Awaitable
 
 
 async def test_a_worker_thread_can_call_through_trio() -> None:
-    """The way in the error message works."""
+    """This is the remedy that WrongThreadError suggests."""
     async with Cluster("a") as cluster:
         store = cluster.store
         assert 1 == await trio.to_thread.run_sync(trio.from_thread.run, store.put, "key", 1)
@@ -195,7 +196,7 @@ async def test_a_worker_thread_can_call_through_trio() -> None:
 
 
 async def test_health_checks_work_in_any_thread() -> None:
-    """An example is a web server in its own thread."""
+    """For example, a web server may call them from its own thread."""
 
     def look() -> tuple[Any, ...]:
         return cluster.is_leader, cluster.status(), cluster.doctor(), lease.remaining_s > 0
@@ -271,7 +272,7 @@ def test_in_guest_mode_a_task_of_the_host_loop_can_subscribe() -> None:
 
 @pytest.mark.portable
 async def test_a_health_check_reports_a_blocked_loop() -> None:
-    """The loop may even wait for the thread of the health check. Neither waits for ever."""
+    """There is no deadlock, even if the event loop is blocked waiting for the health check's thread."""
     told: list[Any] = []
 
     def look() -> None:
@@ -331,8 +332,10 @@ def restless() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("history", [20, 10_000])
-async def test_reads_in_other_threads_are_right_while_the_map_changes(restless: None, history: int) -> None:
-    """A scan has one revision, and later reads never return an older one, while keys are put, deleted and compacted."""
+async def test_reads_in_other_threads_are_consistent_while_the_map_changes(restless: None, history: int) -> None:
+    """Each scan sees a single revision, and later reads never see an older one, despite puts, deletes and
+    compactions.
+    """
     faults: list[object] = []
     scans = [0, 0]
     stop = threading.Event()
@@ -374,8 +377,8 @@ async def test_reads_in_other_threads_are_right_while_the_map_changes(restless: 
         await store.put("after", 1)
 
 
-async def test_an_iterator_goes_from_thread_to_thread() -> None:
-    """It is created, used and dropped in different threads. It keeps its revision, and releases it."""
+async def test_an_iterator_can_be_passed_between_threads() -> None:
+    """It keeps reading at its original revision, and releases its pin when another thread drops it."""
     async with Cluster("a") as cluster:
         store = cluster.store
         await store.update({f"{n:03}": 0 for n in range(500)})
@@ -393,8 +396,8 @@ def take(iterator: Iterator[Any], count: int) -> list[Any]:
     return list(itertools.islice(iterator, count))
 
 
-async def test_only_other_threads_wait_for_the_end_of_a_change() -> None:
-    """A signal handler may interrupt a change in the event loop. Another thread waits for the end of the change."""
+async def test_only_other_threads_wait_for_a_write_in_progress() -> None:
+    """A signal handler can interrupt a write on the event loop's thread, and would deadlock if its reads waited."""
     async with Cluster("a") as cluster:
         store = cluster.store
         await store.put("key", 1)
@@ -412,8 +415,7 @@ async def test_only_other_threads_wait_for_the_end_of_a_change() -> None:
         assert [{"key": 1}] == found
 
 
-async def test_readers_in_other_threads_get_cluster_closed_error() -> None:
-    """After the cluster is closed, they get ClusterClosedError."""
+async def test_readers_in_other_threads_get_cluster_closed_error_after_shutdown() -> None:
     ended: list[BaseException] = []
 
     def read(store: Store) -> None:

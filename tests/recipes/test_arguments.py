@@ -1,4 +1,4 @@
-"""Invalid arguments of a recipe are rejected when it is created."""
+"""Recipes reject invalid arguments when they are created."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ RECIPES: dict[str, Make] = {
 
 @pytest.mark.parametrize("recipe", RECIPES)
 async def test_invalid_names_and_stores_are_refused(recipe: str, autojump_clock: trio.abc.Clock) -> None:
-    """A name is a str without a slash. The store must be a Store, not the Cluster."""
+    """A name is a non-empty string without a slash. The store must be a Store, not the Cluster."""
     async with Cluster("a") as cluster:
         for name in (5, "", "a/b"):
             with pytest.raises(ConfigurationError, match=f"names of {recipe} must be non-empty strings.*not {name!r}"):
@@ -58,7 +58,7 @@ async def test_invalid_names_and_stores_are_refused(recipe: str, autojump_clock:
 async def test_invalid_numbers_are_refused(
     make: Callable[[Any], object], match: str, autojump_clock: trio.abc.Clock
 ) -> None:
-    """Times are finite numbers, and counts are ints. The error has the argument and its value."""
+    """Durations must be finite numbers, and counts must be ints. The error names the argument and its value."""
     async with Cluster("a") as cluster:
         with pytest.raises(ConfigurationError, match=match):
             make(cluster.store)
@@ -68,8 +68,8 @@ class Job(str, enum.Enum):  # noqa: UP042  # formatted, this one is not its valu
     REPORTS = "reports"
 
 
-async def test_a_member_of_a_str_enum_is_a_name(autojump_clock: trio.abc.Clock) -> None:
-    """It stands for its value, so the plain str names the same lock, queue, leadership and service."""
+async def test_a_str_enum_member_can_be_used_as_a_name(autojump_clock: trio.abc.Clock) -> None:
+    """It is treated as its value, so the plain string names the same lock, queue, leadership and service."""
     async with Cluster("a") as cluster:
         store = cluster.store
         async with Lock(store, Job.REPORTS), cluster.leading(Job.REPORTS), Election(store, Job.REPORTS).campaign():

@@ -24,7 +24,7 @@ async def pass_by(peers: Peers, node_id: str, passages: list[Passage]) -> None:
 
 
 async def test_no_party_passes_before_all_have_arrived(autojump_clock: trio.abc.Clock) -> None:
-    """Then all pass with the same generation, each with its own index, in the order in which they came."""
+    """All parties then pass in the same generation, each with an index that reflects its arrival order."""
     async with running() as peers:
         await peers.leader()
         passages: list[Passage] = []
@@ -43,7 +43,7 @@ async def test_no_party_passes_before_all_have_arrived(autojump_clock: trio.abc.
 
 
 async def test_a_barrier_is_reusable(autojump_clock: trio.abc.Clock) -> None:
-    """Parties return at different speeds, and each generation has every party once, in order."""
+    """The parties come back at different speeds, but all see the same increasing sequence of generations."""
     rounds = 10
     async with running() as peers:
         await peers.leader()
@@ -66,8 +66,8 @@ async def test_a_barrier_is_reusable(autojump_clock: trio.abc.Clock) -> None:
         assert rounds == len(generations["a"])
 
 
-async def test_surplus_parties_pass_in_arrival_order(autojump_clock: trio.abc.Clock) -> None:
-    """If seven tasks come to a barrier of three, two generations pass, and one task continues to wait."""
+async def test_surplus_parties_pass_in_full_generations(autojump_clock: trio.abc.Clock) -> None:
+    """If seven tasks arrive at a barrier for three, two generations pass and one task keeps waiting."""
     async with running() as peers:
         await peers.leader()
         passages: dict[int, Passage] = {}
@@ -90,7 +90,7 @@ async def test_surplus_parties_pass_in_arrival_order(autojump_clock: trio.abc.Cl
 
 
 async def test_a_party_that_dies_while_waiting_is_not_counted(autojump_clock: trio.abc.Clock) -> None:
-    """After its time to live, another party is needed. The lost one gets an error."""
+    """Once its lease expires, another party has to take its place. The partitioned party gets LeaseExpiredError."""
     async with running() as peers:
         await peers.leader()
         lost, other = await peers.followers()
@@ -146,8 +146,8 @@ async def test_a_cancelled_party_is_not_counted(autojump_clock: trio.abc.Clock) 
         assert scope.cancelled_caught
 
 
-async def test_a_block_ends_when_all_have_left_theirs(autojump_clock: trio.abc.Clock) -> None:
-    """In this double barrier, all begin together and continue together."""
+async def test_the_with_block_exits_only_when_all_parties_have_finished(autojump_clock: trio.abc.Clock) -> None:
+    """As a context manager, the barrier is a double barrier: all parties enter together and leave together."""
     async with running() as peers:
         await peers.leader()
         story = []
@@ -168,8 +168,7 @@ async def test_a_block_ends_when_all_have_left_theirs(autojump_clock: trio.abc.C
         assert ([], 0) == left_behind(peers["a"])
 
 
-async def test_a_block_does_not_wait_for_later_generations(autojump_clock: trio.abc.Clock) -> None:
-    """It waits only for parties of its own generation, not for later ones inside the barrier."""
+async def test_exiting_does_not_wait_for_later_generations(autojump_clock: trio.abc.Clock) -> None:
     async with running() as peers, trio.open_nursery() as nursery:
         await peers.leader()
         story = []
@@ -189,8 +188,8 @@ async def test_a_block_does_not_wait_for_later_generations(autojump_clock: trio.
         nursery.cancel_scope.cancel()
 
 
-async def test_a_block_does_not_wait_for_its_own_key(autojump_clock: trio.abc.Clock) -> None:
-    """The key may stay if the cluster cannot be reached, and this process may not learn of its end."""
+async def test_exiting_does_not_wait_for_its_own_key_to_be_deleted(autojump_clock: trio.abc.Clock) -> None:
+    """A partitioned process may be unable to delete its key, or to learn that it was deleted."""
     async with running() as peers:
         await peers.leader()
         (lost, _) = await peers.followers()
@@ -201,8 +200,8 @@ async def test_a_block_does_not_wait_for_its_own_key(autojump_clock: trio.abc.Cl
         peers.network.heal()
 
 
-async def test_a_block_does_not_wait_for_dead_or_failed_parties(autojump_clock: trio.abc.Clock) -> None:
-    """One party is disconnected, and one raises. The third one continues when the lease of the first has expired."""
+async def test_exiting_does_not_wait_for_dead_or_failed_parties(autojump_clock: trio.abc.Clock) -> None:
+    """One party is partitioned, and another raises. The third continues once the first one's lease has expired."""
     async with running() as peers:
         await peers.leader()
         lost, other = await peers.followers()
@@ -235,8 +234,8 @@ async def test_a_block_does_not_wait_for_dead_or_failed_parties(autojump_clock: 
             peers.network.heal()
 
 
-async def test_a_task_is_in_one_block_of_a_barrier() -> None:
-    """A second block of the same task would count as another party."""
+async def test_a_task_inside_a_barrier_cannot_wait_on_it_again() -> None:
+    """The task would otherwise count as two parties."""
     async with Cluster("a") as cluster:
         barrier = barrier_of(cluster.store, 1)
         async with barrier as passage:

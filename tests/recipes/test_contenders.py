@@ -1,4 +1,4 @@
-"""Contenders, the base of the recipes, also when they are cancelled at any step."""
+"""``Contenders``, the queue of leased keys that the recipes are built on."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from replikv import Claim, Cluster, ClusterClosedError, Contenders, Entry, Lease
 PREFIX = "rooms/12/"
 
 
-async def test_contenders_are_in_the_order_in_which_they_came() -> None:
-    """Kinds, values and later puts of their keys do not change the order."""
+async def test_contenders_are_ordered_by_arrival() -> None:
+    """Their kinds, their values and later writes to their keys do not affect the order."""
     async with Cluster("a") as cluster:
         contenders = Contenders(cluster.store, PREFIX, TTL_S)
         async with (
@@ -38,15 +38,15 @@ class Room(str, enum.Enum):  # noqa: UP042  # formatted, this one is not its val
     TWELVE = PREFIX
 
 
-async def test_a_member_of_a_str_enum_is_a_prefix() -> None:
-    """It stands for its value, also in the names of the keys."""
+async def test_a_str_enum_member_can_be_used_as_a_prefix() -> None:
+    """The keys are built from the member's value."""
     async with Cluster("a") as cluster, Contenders(cluster.store, Room.TWELVE, TTL_S).join() as claim:
         assert claim.key.startswith(PREFIX)
         assert [claim.key] == [entry.key for entry in Contenders(cluster.store, PREFIX, TTL_S).all()]
 
 
 async def test_a_rule_selects_the_contenders_to_wait_for(autojump_clock: trio.abc.Clock) -> None:
-    """The contender waits while all of these exist. Others may come and go."""
+    """The contender waits for as long as all the selected contenders exist. Others may come and go."""
     async with running() as peers:
         await peers.leader()
         contenders = [Contenders(peers[node_id].store, PREFIX, TTL_S) for node_id in "abc"]
@@ -84,7 +84,7 @@ async def test_a_rule_selects_the_contenders_to_wait_for(autojump_clock: trio.ab
 
 
 async def test_a_lost_claim_raises_lease_expired_error() -> None:
-    """A lost claim raises LeaseExpiredError, also if its key was put again."""
+    """This holds even if its key has been recreated."""
     async with Cluster("a") as cluster:
         contenders = Contenders(cluster.store, PREFIX, TTL_S)
         async with contenders.join() as claim:
@@ -98,8 +98,8 @@ async def test_a_lost_claim_raises_lease_expired_error() -> None:
         assert not (await cluster.store.txn([claim.fence], [])).succeeded
 
 
-async def test_a_lost_key_is_reported_at_the_end_of_the_block() -> None:
-    """If the body ends before it learns of the loss, the block raises the error, so the work does not count as done."""
+async def test_a_lost_key_is_reported_when_the_with_block_exits() -> None:
+    """If the holder finishes before it is cancelled, the exit still raises, so that the work does not count as done."""
     async with Cluster("a") as cluster:
         contenders = Contenders(cluster.store, PREFIX, TTL_S)
 
@@ -114,9 +114,8 @@ async def test_a_lost_key_is_reported_at_the_end_of_the_block() -> None:
             await lose()
 
 
-async def test_a_key_that_is_gone_already_is_not_waited_for(autojump_clock: trio.abc.Clock) -> None:
-    """If the key was deleted before the watch began, no change would come. The wait ends at once, also if other keys
-    remain."""
+async def test_wait_gone_returns_at_once_if_a_key_is_already_deleted(autojump_clock: trio.abc.Clock) -> None:
+    """A deletion before the watch starts produces no event. One missing key is enough, even if the others remain."""
     async with Cluster("a") as cluster:
         contenders = Contenders(cluster.store, PREFIX, TTL_S)
         async with contenders.join() as claim:
@@ -154,8 +153,8 @@ async def test_a_detached_key_is_attached_to_its_lease_again(autojump_clock: tri
                 await trio.sleep(0.1)
 
 
-async def test_a_just_detached_key_is_deleted_with_the_block() -> None:
-    """The end of the block deletes the key if there was no time to attach it again."""
+async def test_a_just_detached_key_is_deleted_when_the_with_block_exits() -> None:
+    """There was no time to reattach the key to its lease."""
     async with Cluster("a") as cluster:
         async with Contenders(cluster.store, PREFIX, TTL_S).join() as claim:
             with trio.CancelScope(shield=True):

@@ -1,4 +1,4 @@
-"""The counter: no increment is lost, and no sum is returned twice."""
+"""The counter: no increment is lost, and no two increments return the same value."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from replikv import Cluster, EncodingError
 from replikv.recipes import Counter
 
 
-async def test_processes_count_together_across_changes_of_leader(autojump_clock: trio.abc.Clock) -> None:
-    """Each increment returns another sum, and the last sum includes all of them."""
+async def test_concurrent_increments_are_counted_once_across_leader_changes(autojump_clock: trio.abc.Clock) -> None:
+    """Each increment returns a distinct value, and the final value includes all of them."""
     numbers: list[int] = []
     async with running() as peers:
 
@@ -33,7 +33,7 @@ async def test_processes_count_together_across_changes_of_leader(autojump_clock:
 
 
 async def test_a_counter_can_decrease_and_be_reset() -> None:
-    """A counter need not be created. ``reset`` returns the last sum."""
+    """A counter does not have to be created first. ``reset`` returns the previous value."""
     async with Cluster("a") as cluster:
         counter = Counter(cluster.store, "orders")
         assert (0, 0) == (counter.local, await counter.get())

@@ -55,7 +55,7 @@ async def test_no_worker_lists_a_drained_address_until_it_is_resumed(autojump_cl
         nursery.cancel_scope.cancel()
 
 
-async def test_a_drain_ends_with_its_ttl(autojump_clock):
+async def test_a_drain_expires_after_its_ttl(autojump_clock):
     async with Cluster("a") as cluster, trio.open_nursery() as nursery:
         assert not await ServiceRegistry(cluster.store).drain("payments", "here", 5)
         await nursery.start(serve, cluster.store)
@@ -93,7 +93,7 @@ async def test_resuming_on_a_stale_replica_spares_a_later_lease_with_the_same_id
         assert 1 == await follower.store.get("kept")
 
 
-async def test_the_longest_of_concurrent_drains_stays(autojump_clock):
+async def test_the_longest_of_concurrent_drains_wins(autojump_clock):
     async with running() as peers:
         await peers.leader()
         async with trio.open_nursery() as nursery:
@@ -102,7 +102,7 @@ async def test_the_longest_of_concurrent_drains_stays(autojump_clock):
         assert await peers["a"].store.ttl(RECORD) > 590
 
 
-async def test_a_drained_server_logs_that_and_has_a_notice(autojump_clock):
+async def test_a_drained_server_logs_the_drain_and_reports_a_doctor_notice(autojump_clock):
     async with running() as peers, trio.open_nursery() as nursery:
         await peers.leader()
         server, operator = peers["a"], ServiceRegistry(peers["b"].store.scoped("my team/"))
@@ -151,7 +151,7 @@ async def test_an_export_omits_drains(tmp_path, with_ttl):
     import_map([line.encode() for line in (header, *lines)], tmp_path / "imported", "b")
 
 
-async def test_a_new_cluster_leaves_out_the_drains_in_an_export_of_0_6(tmp_path):
+async def test_importing_an_export_from_release_0_6_omits_its_drains(tmp_path):
     lines = [{"format": "replikv-export", "format-version": 1, "keys": 1}, {"key": RECORD, "value": {}}]
     import_map([json.dumps(line).encode() for line in lines], tmp_path / "b", "b")
     async with Cluster("b", data_dir=tmp_path / "b") as cluster:
@@ -180,7 +180,7 @@ async def test_invalid_arguments_change_nothing(autojump_clock, arguments):
         assert (0, []) == (cluster.store.revision, cluster.store.leases())
 
 
-async def test_an_address_that_leaves_no_room_for_a_record_can_still_be_registered(autojump_clock):
+async def test_an_address_too_long_for_a_drain_record_can_still_be_registered(autojump_clock):
     async with Cluster("a", settings=Settings(key_bytes_max=len(KEY))) as cluster:
         registry = ServiceRegistry(cluster.store)
         async with registry.register("payments", "here") as registration:
@@ -224,7 +224,7 @@ async def test_a_server_that_was_partitioned_during_the_drain_does_not_list_itse
 
 
 @pytest.mark.parametrize("seed", [0, *map(slow, range(1, 8))])
-async def test_no_revision_has_both_the_key_and_the_record(autojump_clock, seed):
+async def test_no_revision_has_both_an_endpoint_and_its_drain_record(autojump_clock, seed):
     """Workers come, update and go while drains come and go, with delays, partitions and cancelled calls."""
     rng = random.Random(seed)
 

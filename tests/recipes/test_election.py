@@ -34,8 +34,9 @@ class Observer:
 
 
 async def test_candidates_lead_in_order_and_observers_see_each(autojump_clock: trio.abc.Clock) -> None:
-    """Candidates of three processes lead in the order in which they came. Observers in all processes get the same
-    leaders."""
+    """Candidates in three processes lead in arrival order. Observers in all processes see the same sequence
+    of leaders.
+    """
     stays = Stays()
     async with running() as peers:
         await peers.leader()
@@ -70,7 +71,7 @@ async def test_candidates_lead_in_order_and_observers_see_each(autojump_clock: t
 
 
 async def test_reading_the_leader_is_linearizable(autojump_clock: trio.abc.Clock) -> None:
-    """``leader`` is a linearizable read, so a process that was disconnected does not return an old leader."""
+    """A process that was partitioned does not return a stale leader."""
     async with running() as peers:
         leader = await peers.leader()
         behind = (await peers.followers())[0]
@@ -85,7 +86,7 @@ async def test_reading_the_leader_is_linearizable(autojump_clock: trio.abc.Clock
 
 @pytest.mark.slow
 async def test_a_slow_observer_gets_the_newest_leader() -> None:
-    """It may miss leaders, but gets the newest one next, and takes no memory for the others."""
+    """Intermediate leaders are skipped instead of being buffered."""
     async with Cluster("a") as cluster:
         election = election_of(cluster.store)
         observing = election.observe()
@@ -101,9 +102,10 @@ async def test_a_slow_observer_gets_the_newest_leader() -> None:
         assert await election.leader() is None
 
 
-async def test_resigning_ends_the_block_and_the_next_one_leads(autojump_clock: trio.abc.Clock) -> None:
-    """The body or another task may resign. The call returns when the cluster has applied it, and the block raises
-    nothing."""
+async def test_resigning_exits_the_with_block_and_the_next_candidate_leads(autojump_clock: trio.abc.Clock) -> None:
+    """The leading task or another task may resign. The call returns once the cluster has applied it, and the block
+    raises nothing.
+    """
     stays = Stays()
     async with running() as peers:
         await peers.leader()
@@ -135,8 +137,10 @@ async def test_resigning_ends_the_block_and_the_next_one_leads(autojump_clock: t
         assert await election_of(peers["a"].store).leader() is None
 
 
-async def test_a_leader_that_is_cut_off_is_deposed_and_proclaims_nothing(autojump_clock: trio.abc.Clock) -> None:
-    """Its body is cancelled. If it continues in a shield, the cluster rejects its values and fenced writes."""
+async def test_a_partitioned_leader_is_deposed_and_cannot_proclaim(autojump_clock: trio.abc.Clock) -> None:
+    """The leader is cancelled. If it continues in a shielded scope, its proclamations and fenced writes are
+    rejected.
+    """
     async with running() as peers:
         await peers.leader()
         stuck, other = await peers.followers()
@@ -170,6 +174,7 @@ async def test_a_leader_that_is_cut_off_is_deposed_and_proclaims_nothing(autojum
 
 
 async def test_a_long_outage_fails_a_waiting_campaign_but_not_leading(autojump_clock: trio.abc.Clock) -> None:
+    """A waiting ``campaign()`` raises when its lease expires, whereas ``cluster.leading()`` rejoins the queue."""
     async with running() as peers:
         holder = await peers.leader()
         waiter, _ = await peers.followers()
@@ -216,8 +221,8 @@ async def test_a_deposed_leader_does_not_come_back_by_proclaiming() -> None:
             await lead()
 
 
-async def test_an_exception_of_the_body_is_not_wrapped() -> None:
-    """The exception is not wrapped, and the leadership ends."""
+async def test_an_exception_in_the_with_block_propagates_unwrapped() -> None:
+    """The leadership is released."""
     async with Cluster("a") as cluster:
         error = KeyError("mine")
         with pytest.raises(KeyError) as caught:
@@ -228,7 +233,7 @@ async def test_an_exception_of_the_body_is_not_wrapped() -> None:
 
 
 async def test_a_nested_campaign_raises() -> None:
-    """It gets RuntimeError, because it would wait for itself."""
+    """The task would otherwise wait for itself."""
     async with Cluster("a") as cluster:
         election = election_of(cluster.store)
         async with election.campaign():

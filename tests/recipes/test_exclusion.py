@@ -1,7 +1,7 @@
-"""Exclusion under random faults. The check uses only the times and tokens of the holders, and the accepted writes.
+"""Mutual exclusion under random faults, checked using only the holders' times and tokens, and the accepted writes.
 
-The peers of a mock clock share one clock, so that exclusion holds in time here, and not by token only: nobody comes in
-before the last one is out.
+All peers share one mock clock, so exclusion must hold in time as well as by fencing token: no holder enters before the
+previous one has left.
 """
 
 from __future__ import annotations
@@ -123,8 +123,9 @@ def excluded(recipe: str, stays: Sequence[Stay]) -> list[object]:
 async def test_holders_never_overlap_on_a_faulty_network(
     autojump_clock: trio.abc.Clock, recipe: str, seed: int
 ) -> None:
-    """No holder overlaps another one, and no write of a former holder succeeds. After the faults, all get the lock, and
-    no key is left."""
+    """No write by a former holder succeeds. Once the faults stop, every contender gets a turn, and no key is left
+    behind.
+    """
     stays = Stays()
     async with running(seed=seed) as peers:
         await peers.leader()

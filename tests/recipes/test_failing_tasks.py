@@ -85,7 +85,7 @@ async def test_a_failed_task_prefers_another_worker_to_a_standby(autojump_clock)
 
 
 @pytest.mark.parametrize("nodes", [["a.1", "a.2", "b.1", "b.2"], long([f"a.{n}" for n in range(1, 24)])])
-async def test_if_it_fails_everywhere_all_processes_take_turns_with_the_usual_backoff(nodes, autojump_clock):
+async def test_a_task_that_fails_everywhere_rotates_through_all_processes_with_backoff(nodes, autojump_clock):
     async with running("a", settings=CALM) as peers:
         feed = Feed()
         await start_workers(peers, feed, nodes)

@@ -44,11 +44,11 @@ DECISIONS = {
 
 
 @pytest.mark.parametrize(("situation", "hold"), DECISIONS.values(), ids=DECISIONS)
-def test_the_decision_gives_its_reason(situation, hold):
+def test_each_situation_has_the_expected_reason_for_not_running_jobs(situation, hold):
     assert reason_to_hold_jobs(situation) is hold
 
 
-def test_the_table_has_every_reason():
+def test_the_decision_table_covers_every_reason():
     assert {hold for _, hold in DECISIONS.values()} == {*Hold, None}
 
 
@@ -100,7 +100,7 @@ async def test_an_unstarted_schedule_is_a_problem_only_while_no_other_process_ru
         assert (peers["a"].doctor(), peers["b"].doctor(), warnings(logs)) == ([], [], [])
 
 
-async def test_a_paused_job_needs_no_process(autojump_clock):
+async def test_a_paused_job_that_no_process_runs_is_not_reported(autojump_clock):
     async with Cluster("a") as cluster:
         declare(cluster, autostart=False)
         await cluster.store.put(JobKeys("report").state, {"when": "every 1 h", "paused": True})
@@ -108,7 +108,7 @@ async def test_a_paused_job_needs_no_process(autojump_clock):
         assert cluster.doctor() == []
 
 
-async def test_a_test_is_not_expected_to_run_jobs(autojump_clock):
+async def test_an_isolated_test_cluster_does_not_warn_that_jobs_are_not_running(autojump_clock):
     declare(cluster := Cluster("a"))
     with capture_logs() as logs, isolated(cluster):
         async with cluster:

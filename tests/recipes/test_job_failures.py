@@ -297,7 +297,7 @@ def test_a_timeout_cancels_an_asyncio_job_once_so_that_it_can_clean_up():
 
 
 @pytest.mark.slow
-def test_a_run_that_a_blocked_event_loop_keeps_from_starting_is_not_lost():
+def test_a_run_is_not_lost_if_a_blocked_event_loop_delays_its_start():
     async def main():
         async with aio.Cluster("a") as cluster:
             attempts = asyncio.Queue()
@@ -313,7 +313,7 @@ def test_a_run_that_a_blocked_event_loop_keeps_from_starting_is_not_lost():
     asyncio.run(main())
 
 
-def test_an_asyncio_job_that_awaits_a_cancelled_future_has_failed():
+def test_an_asyncio_job_that_awaits_a_cancelled_future_counts_as_failed():
     cluster = blocking.Cluster("a")
 
     @blocking_recipes.Schedule(cluster).every(days=1)
@@ -343,7 +343,9 @@ def test_an_asyncio_job_that_awaits_a_cancelled_future_has_failed():
 async def test_a_run_that_outlives_its_lease_is_complete_unless_it_may_have_stopped_early(
     check, expected, autojump_clock
 ):
-    """Another process has already started to repeat it. That attempt is aborted too."""
+    """By the time the run returns, another process has started to repeat it. The test then aborts that second
+    attempt.
+    """
     async with running() as peers:
         nodes, free, schedules = [], trio.Event(), {}
         for cluster in peers.all:
@@ -393,7 +395,7 @@ async def test_the_last_twenty_runs_are_kept(autojump_clock):
         assert {"done": 12, "failed": 13} == cluster.store[JobKeys("work").history]["counts"]
 
 
-async def test_a_low_limit_for_values_shortens_the_history_instead_of_stopping_the_job(autojump_clock):
+async def test_a_low_value_size_limit_shortens_the_history_instead_of_stopping_the_job(autojump_clock):
     async with Cluster("a", settings=Settings(value_bytes_max=1024)) as cluster:
 
         @Schedule(cluster).every(seconds=1)
@@ -527,7 +529,7 @@ async def test_stored_errors_do_not_contain_bound_secrets(message, stored, autoj
         assert "secret" not in f"{list(cluster.store.items('_replikv/jobs/'))}{cluster.doctor()}"
 
 
-async def test_state_from_before_histories_stays_in_effect_and_loses_its_secrets(autojump_clock):
+async def test_legacy_job_state_without_a_history_is_honoured_and_its_secrets_are_masked(autojump_clock):
     @dataclasses.dataclass
     class Tokens:
         token: str = dataclasses.field(default="hunter2", repr=False)

@@ -105,7 +105,7 @@ async def test_stop_waits_like_a_shutdown_and_a_run_that_returns_even_later_is_n
         assert (["done"], []) == (outcomes(cluster), cluster.doctor())
 
 
-async def test_cancelling_the_block_is_a_graceful_shutdown_and_jobs_run_again_after_a_restart(autojump_clock):
+async def test_cancelling_the_cluster_lets_runs_finish_and_jobs_run_again_after_a_restart(autojump_clock):
     cluster, finished = Cluster("a"), []
 
     @Schedule(cluster).every(days=1)
@@ -120,7 +120,7 @@ async def test_cancelling_the_block_is_a_graceful_shutdown_and_jobs_run_again_af
     assert [1, 1] == finished
 
 
-def test_an_asyncio_job_finishes_and_can_use_the_map_while_the_block_exits():
+def test_an_asyncio_job_finishes_and_can_use_the_map_during_shutdown():
     async def main():
         cluster, began = aio.Cluster("a", settings=Settings(shutdown_timeout_s=30)), asyncio.Event()
 

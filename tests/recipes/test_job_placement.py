@@ -61,8 +61,8 @@ async def test_idle_jobs_share_one_lease_write_nothing_and_are_not_listed_as_loc
             assert ["mail"] == [each["name"] for each in await holders(cluster.store)]
 
 
-async def test_a_process_that_waited_first_with_leading_keeps_the_job(autojump_clock):
-    """That is how processes of the earlier release elect a job's owner."""
+async def test_a_process_that_owns_a_job_through_leading_keeps_it(autojump_clock):
+    """Processes of an earlier release elect a job's owner with ``cluster.leading()``."""
     async with running() as peers:
         owners = {}
         async with peers["a"].leading("job 50%-0"):
@@ -97,7 +97,7 @@ def set_clock():
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize(("missed", "expected"), [("once", [0, 60, 120]), ("skip", [0, 60, 120]), ("all", [0])])
 async def test_an_interval_job_keeps_its_pace_when_the_clock_is_set_back(missed, expected, set_clock, autojump_clock):
-    """With ``missed="all"``, the runs of that hour have been made already."""
+    """The exception is ``missed="all"``, where the runs of the repeated hour count as already done."""
     async with Cluster("a") as cluster:
         times = []
 
@@ -188,7 +188,9 @@ def function_of(module, body="pass", file="tasks.py"):
 async def test_different_functions_with_one_name_are_reported(
     other, options, reported, autojump_clock, caplog, monkeypatch
 ):
-    """If they differ in only one way, they are taken for two versions until a deploy would have finished."""
+    """Functions that differ only in code or only in schedule are assumed to be two versions, until a deploy would have
+    finished.
+    """
     monkeypatch.setattr("replikv.recipes.jobs.runner.DEPLOY_S", 20)
     async with Cluster("a", address="a", transport=aio.MemoryTransport(network := aio.MemoryNetwork())) as first:
         Schedule(first).every(days=1)(function_of("billing.tasks"))

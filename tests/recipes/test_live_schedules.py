@@ -118,7 +118,7 @@ async def test_a_new_cron_line_replaces_the_backlog_with_one_run(autojump_clock)
 
 
 @pytest.mark.parametrize("seconds", [1.1 * 3600, 0])
-async def test_rounding_is_not_taken_for_a_change(seconds, autojump_clock):
+async def test_a_rounding_error_is_not_mistaken_for_a_schedule_change(seconds, autojump_clock):
     async with Cluster("a") as cluster:
         state = JobState(when=Every(0, 1.1, 0, 0).description, next=time_of_day() - 3 * 3600)
         await cluster.store.update({JobKeys("work").state: state.stored(), "settings/poll_s": seconds})
@@ -263,7 +263,7 @@ async def test_an_invalid_schedule_reveals_no_secret(autojump_clock, caplog):
         assert "hunter2" not in shown(cluster)["problems"]["invalid schedule"] + caplog.text
 
 
-def test_mistakes_that_need_no_settings_are_rejected_at_once():
+def test_errors_that_do_not_depend_on_settings_are_raised_at_declaration():
     schedule = Schedule(Cluster("a"))
     with pytest.raises(ConfigurationError, match="minutes"):
         schedule.every(minutes=-1, seconds=lambda: 1)
@@ -283,7 +283,7 @@ def member(value, mixin=object):
     return enum.Enum("Choice", {"ONE": value}, type=None if mixin is object else mixin).ONE
 
 
-async def test_a_schedule_is_stored_as_the_text_or_number_that_its_arguments_stand_for(autojump_clock):
+async def test_enum_timedelta_and_zone_arguments_are_stored_as_plain_schedules(autojump_clock):
     class Named(enum.Enum):
         DAILY = 1
 
@@ -312,7 +312,7 @@ async def test_a_schedule_is_stored_as_the_text_or_number_that_its_arguments_sta
         assert (expected, []) == ({n: describe_job(cluster.store, n)["when"] for n in expected}, cluster.doctor())
 
 
-def test_arguments_that_stand_for_no_valid_schedule_are_rejected():
+def test_invalid_enum_timedelta_and_zone_arguments_are_rejected():
     schedule = Schedule(Cluster("a"))
     with pytest.raises(ConfigurationError, match="unknown time zone"):
         schedule.cron("@daily", zone=datetime.timezone(datetime.timedelta(hours=1)))
@@ -340,7 +340,7 @@ async def test_a_schedule_follows_the_defaults_until_its_settings_are_bound(is_b
         assert (when, 0 if is_bound_first else 1) == (shown(cluster)["when"], len(runs))
 
 
-def test_a_live_timedelta_with_threads():
+def test_a_live_timedelta_interval_works_with_the_blocking_api():
     cluster, runs = blocking.Cluster("a"), queue.Queue()
     settings = cluster.bind("settings/", Live(3600))
     schedule = blocking_recipes.Schedule(cluster)
@@ -351,7 +351,7 @@ def test_a_live_timedelta_with_threads():
         wait_until(lambda: runs.qsize() > 2)
 
 
-def test_a_live_interval_with_asyncio():
+def test_a_live_interval_works_with_asyncio():
     async def main():
         cluster, runs = aio.Cluster("a"), asyncio.Queue()
         settings = cluster.bind("settings/", Live(3600))

@@ -1,4 +1,4 @@
-"""The lock: one holder, first come first served, and a fence against former holders."""
+"""The lock: one holder at a time, first come first served, and fencing against former holders."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ async def test_a_lock_is_exclusive_and_granted_in_arrival_order(autojump_clock: 
 
 
 async def test_the_token_is_the_create_revision_of_the_key(autojump_clock: trio.abc.Clock) -> None:
-    """So each holder has a greater token than the one before."""
+    """Each holder therefore has a greater token than the previous one."""
     tokens = []
     async with running() as peers:
         await peers.leader()
@@ -59,8 +59,7 @@ async def test_the_token_is_the_create_revision_of_the_key(autojump_clock: trio.
     assert all(one < other for one, other in itertools.pairwise(tokens))
 
 
-async def test_two_names_are_two_locks() -> None:
-    """The same name in two scopes is also two locks."""
+async def test_locks_with_different_names_or_scopes_are_independent() -> None:
     async with Cluster("a") as cluster:
         store = cluster.store
         async with Lock(store, "one"), Lock(store, "two"), Lock(store.scoped("app/"), "one") as held:
@@ -69,15 +68,15 @@ async def test_two_names_are_two_locks() -> None:
 
 
 @pytest.mark.parametrize("name", ["", "a/b", None])
-async def test_a_name_that_could_be_part_of_another_is_refused(name: str) -> None:
+async def test_an_invalid_lock_name_is_rejected(name: str) -> None:
     """A slash is not allowed, because the keys of the lock "a" begin with "a/"."""
     async with Cluster("a") as cluster:
         with pytest.raises(ConfigurationError, match="without '/'"):
             Lock(cluster.store, name)
 
 
-async def test_nothing_is_left_when_the_block_ends() -> None:
-    """The key and the lease are deleted, and an exception of the body is not wrapped."""
+async def test_releasing_a_lock_deletes_its_key_and_lease() -> None:
+    """This includes a release caused by an exception, which propagates unwrapped."""
     async with Cluster("a") as cluster:
         async with lock_of(cluster.store):
             pass
@@ -93,8 +92,8 @@ async def test_nothing_is_left_when_the_block_ends() -> None:
 # -- trying, looking, waiting ------------------------------------------------------------------------------------------
 
 
-async def test_an_attempt_does_not_wait() -> None:
-    """It gets a free lock, or raises trio.WouldBlock and leaves no key."""
+async def test_acquire_nowait_takes_a_free_lock_or_raises_would_block() -> None:
+    """A failed attempt leaves no key or lease behind."""
     async with Cluster("a") as cluster:
         lock, other = lock_of(cluster.store), lock_of(cluster.store)
         async with lock.acquire_nowait() as held:
@@ -108,8 +107,7 @@ async def test_an_attempt_does_not_wait() -> None:
             assert held.token < later.token
 
 
-async def test_one_of_several_concurrent_attempts_succeeds(autojump_clock: trio.abc.Clock) -> None:
-    """If several tasks try at the same time, the first one gets the lock."""
+async def test_exactly_one_of_several_concurrent_nowait_attempts_succeeds(autojump_clock: trio.abc.Clock) -> None:
     stays = Stays()
     refused = []
     async with running() as peers:
@@ -132,7 +130,7 @@ async def test_one_of_several_concurrent_attempts_succeeds(autojump_clock: trio.
 
 
 async def test_entering_a_held_lock_again_raises() -> None:
-    """It gets RuntimeError, because it would wait for itself. It keeps the lock, and can take it again later."""
+    """The task would otherwise wait for itself. It keeps the lock, and can acquire it again later."""
     async with Cluster("a") as cluster:
         lock = lock_of(cluster.store)
         for enter in (lambda: lock, lock.acquire_nowait):
@@ -144,8 +142,8 @@ async def test_entering_a_held_lock_again_raises() -> None:
         assert ([], 0) == left_behind(cluster)
 
 
-async def test_leaving_a_lock_that_is_not_held_raises() -> None:
-    """It gets RuntimeError, and the holder keeps the lock."""
+async def test_releasing_a_lock_that_another_task_holds_raises() -> None:
+    """The holder keeps the lock."""
     async with Cluster("a") as cluster, trio.open_nursery() as nursery:
         lock = lock_of(cluster.store)
 
@@ -161,7 +159,6 @@ async def test_leaving_a_lock_that_is_not_held_raises() -> None:
 
 
 async def test_owners_returns_the_holder() -> None:
-    """``owners`` returns the ``owner`` of the holder."""
     async with Cluster("a") as cluster:
         lock = Lock(cluster.store, "job", owner={"host": "h1"})
         assert ([], False) == (lock.owners(), lock.locked())
@@ -175,8 +172,9 @@ async def test_owners_returns_the_holder() -> None:
                 nursery.cancel_scope.cancel()
 
 
-async def test_wait_released_asks_the_cluster(autojump_clock: trio.abc.Clock) -> None:
-    """It also waits for a holder that this replica does not know yet."""
+async def test_wait_released_waits_for_a_holder_that_the_local_replica_has_not_seen(
+    autojump_clock: trio.abc.Clock,
+) -> None:
     async with running() as peers:
         leader = await peers.leader()
         behind = (await peers.followers())[0]
@@ -262,8 +260,10 @@ async def test_a_cancelled_waiter_leaves_nothing_behind(autojump_clock: trio.abc
 
 
 @pytest.mark.parametrize("leads", [False, True])
-async def test_a_waiter_gets_the_lock_when_the_holder_is_cut_off(autojump_clock: trio.abc.Clock, leads: bool) -> None:
-    """The holder's body is cancelled before that, and its block raises LeaseExpiredError."""
+async def test_a_waiter_gets_the_lock_when_the_holder_is_partitioned(
+    autojump_clock: trio.abc.Clock, leads: bool
+) -> None:
+    """The holder is cancelled first, and its ``with`` block raises LeaseExpiredError."""
     stays = Stays()
     async with running() as peers:
         leader = await peers.leader()
@@ -322,7 +322,7 @@ async def test_a_waiter_gets_the_lock_when_the_holder_dies(autojump_clock: trio.
 
 
 async def test_a_lock_survives_a_change_of_leader(autojump_clock: trio.abc.Clock) -> None:
-    """The holder keeps the lock, and waiting tasks keep their places, also if the leader dies."""
+    """The holder keeps the lock and waiters keep their queue positions, even if the Raft leader dies."""
     stays = Stays()
     async with running("abcde") as peers:
         leave = trio.Event()
@@ -343,7 +343,7 @@ async def test_a_lock_survives_a_change_of_leader(autojump_clock: trio.abc.Clock
         assert ["0", "1"] == stays.order
 
 
-async def test_a_waiter_that_is_cut_off_loses_its_place(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_partitioned_waiter_loses_its_queue_position(autojump_clock: trio.abc.Clock) -> None:
     """It gets LeaseExpiredError, and no other task waits for it."""
     stays = Stays()
     async with running() as peers:
@@ -410,8 +410,8 @@ async def test_deleting_the_key_loses_the_lock(autojump_clock: trio.abc.Clock, h
 # -- the fence ---------------------------------------------------------------------------------------------------------
 
 
-async def test_a_write_of_a_deposed_holder_is_refused(autojump_clock: trio.abc.Clock) -> None:
-    """A holder in a shield may not notice that its time has ended. Its fenced write fails."""
+async def test_a_fenced_write_by_a_former_holder_is_rejected(autojump_clock: trio.abc.Clock) -> None:
+    """A holder in a shielded scope may not notice that its lease has expired."""
     async with running() as peers:
         await peers.leader()
         stuck, other = await peers.followers()
@@ -446,7 +446,7 @@ async def test_a_write_of_a_deposed_holder_is_refused(autojump_clock: trio.abc.C
 
 
 async def test_the_fence_is_valid_while_the_lock_is_held() -> None:
-    """The fence fails after the release, also if the same task takes the lock again."""
+    """The fence fails after the release, even if the same task acquires the lock again."""
     async with Cluster("a") as cluster:
         store = cluster.store
         lock = lock_of(store)

@@ -1,4 +1,4 @@
-"""All recipes whose holders have a key with a lease, while another process deletes, revokes or overwrites it."""
+"""How each recipe reacts when another process deletes or overwrites a holder's key, or revokes its lease."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ REPORTED = {
 async def test_a_holder_is_cancelled_when_its_key_is_deleted(
     autojump_clock: trio.abc.Clock, holder: str, way: str
 ) -> None:
-    """Its body is cancelled before the lease would have expired, and the task can enter again."""
+    """The holder is cancelled well before its lease would expire, and the task can then acquire the recipe again."""
     prefix, block_of = HOLDERS[holder]
     async with Cluster("a") as cluster:
         await Queue(cluster.store, "x").put("item")
@@ -156,7 +156,7 @@ async def test_a_holder_that_outlasts_its_cluster_is_reported_after_a_restart(au
             assert ["the holder of 'shop/locks/x'"] == [each.partition(" is")[0] for each in still_running(cluster)]
 
 
-async def test_only_a_loss_starts_the_cleanup_timeout(autojump_clock, caplog):
+async def test_only_losing_the_lock_starts_the_cleanup_timeout(autojump_clock, caplog):
     """A holder that its own caller has cancelled keeps the lock, and so excludes others for as long as it runs."""
     async with Cluster("a") as cluster:
         with trio.CancelScope() as scope:

@@ -48,7 +48,7 @@ async def test_a_turn_costs_the_same_with_ten_times_as_many_waiters(autojump_clo
         assert await calls_per_task(80) < 1.25 * await calls_per_task(8)
 
 
-async def test_waiting_and_asking_decode_no_contenders_values(autojump_clock):
+async def test_waiting_and_status_checks_decode_no_value_except_the_leaders_own(autojump_clock):
     async with Cluster("a") as cluster, trio.open_nursery() as nursery:
         lock, election = Lock(cluster.store, "x", owner="me"), Election(cluster.store, "x")
         with counting_calls() as calls:

@@ -139,7 +139,7 @@ async def test_a_name_conflict_appears_and_disappears_during_a_run(autojump_cloc
 
 
 @pytest.mark.parametrize("prefix", [KEYS.prefix, KEYS.running, KEYS.state])
-async def test_deleting_its_keys_restarts_the_task(prefix, autojump_clock):
+async def test_a_task_restarts_when_its_keys_are_deleted(prefix, autojump_clock):
     async with Cluster("a") as cluster:
         declare(cluster, events := [])
         await trio.sleep(1)

@@ -19,7 +19,7 @@ from replikv.recipes import Queue, QueueStatistics
 
 
 async def test_items_are_delivered_in_put_order_across_peers(autojump_clock: trio.abc.Clock) -> None:
-    """If one put returned before another began, its item comes first. Items that were taken are deleted."""
+    """If one put returned before another began, its item comes first. Acknowledged items are deleted."""
     async with running() as peers:
         await peers.leader()
         queues = [queue_of(peers[node_id].store) for node_id in "abc"]
@@ -35,8 +35,8 @@ async def test_items_are_delivered_in_put_order_across_peers(autojump_clock: tri
         assert ([], 0) == left_behind(peers["c"])
 
 
-async def test_competing_consumers_keep_a_low_limit_on_commands(autojump_clock: trio.abc.Clock) -> None:
-    """A consumer that has lost an item to another asks for several at once, but only for as many as fit."""
+async def test_competing_consumers_respect_a_low_operations_per_command_limit(autojump_clock: trio.abc.Clock) -> None:
+    """A consumer that lost the race for an item tries several items in one command, but only as many as fit."""
     taken = []
 
     async def consume(cluster: Cluster) -> None:
@@ -56,8 +56,8 @@ async def test_competing_consumers_keep_a_low_limit_on_commands(autojump_clock: 
     assert list(range(12)) == sorted(taken)
 
 
-async def test_an_item_is_a_copy_of_any_plain_data(autojump_clock: trio.abc.Clock) -> None:
-    """None and empty values are items, too. A value that cannot be stored is rejected."""
+async def test_an_item_can_be_any_plain_data(autojump_clock: trio.abc.Clock) -> None:
+    """This includes None and empty values. A value that cannot be stored is rejected."""
     items = [None, "", 0, False, b"", {"to": ["ann"], "tries": {"a": 1}}]
     async with Cluster("a") as cluster:
         queue = queue_of(cluster.store)
@@ -68,8 +68,8 @@ async def test_an_item_is_a_copy_of_any_plain_data(autojump_clock: trio.abc.Cloc
         assert items == await take_all(queue)
 
 
-async def test_iterating_takes_one_after_the_other(autojump_clock: trio.abc.Clock) -> None:
-    """The iteration does not end: it waits for later items."""
+async def test_iterating_over_a_queue_delivers_items_as_they_arrive(autojump_clock: trio.abc.Clock) -> None:
+    """On an empty queue, the iteration waits instead of stopping."""
     taken = []
     async with Cluster("a") as cluster, trio.open_nursery() as nursery:
         queue = queue_of(cluster.store)
@@ -105,8 +105,7 @@ async def test_consumers_skip_held_items(autojump_clock: trio.abc.Clock) -> None
         hands.may_finish.set()
 
 
-async def test_queues_differ_by_name_and_scope(autojump_clock: trio.abc.Clock) -> None:
-    """Queues differ by name and by the scope of the store."""
+async def test_queues_with_different_names_or_scopes_are_independent(autojump_clock: trio.abc.Clock) -> None:
     async with Cluster("a") as cluster:
         queues = [Queue(cluster.store, "one"), Queue(cluster.store, "one2"), Queue(cluster.store.scoped("x/"), "one")]
         for number, queue in enumerate(queues):
@@ -136,7 +135,7 @@ async def test_invalid_arguments_are_refused(
 # -- given back --------------------------------------------------------------------------------------------------------
 
 
-async def test_an_exception_gives_the_item_back_at_its_old_place(autojump_clock: trio.abc.Clock) -> None:
+async def test_an_exception_requeues_the_item_at_its_original_position(autojump_clock: trio.abc.Clock) -> None:
     """The exception is not wrapped, and the item is delivered next, for the second time."""
     async with Cluster("a") as cluster:
         queue = queue_of(cluster.store)
@@ -152,8 +151,7 @@ async def test_an_exception_gives_the_item_back_at_its_old_place(autojump_clock:
         assert ([], 0) == left_behind(cluster)
 
 
-async def test_an_exception_group_of_the_body_is_unchanged(autojump_clock: trio.abc.Clock) -> None:
-    """An exception group of the body is neither wrapped nor unwrapped."""
+async def test_an_exception_group_in_the_with_block_propagates_unchanged(autojump_clock: trio.abc.Clock) -> None:
     async with Cluster("a") as cluster:
         queue = queue_of(cluster.store)
         await queue.put(1)
@@ -187,8 +185,7 @@ async def test_a_put_wakes_a_waiting_consumer(autojump_clock: trio.abc.Clock) ->
         await producer.put(3)
 
 
-async def test_a_returned_item_wakes_a_waiting_consumer(autojump_clock: trio.abc.Clock) -> None:
-    """A returned item wakes a waiting consumer at once, in any process."""
+async def test_a_requeued_item_wakes_a_waiting_consumer_in_any_process(autojump_clock: trio.abc.Clock) -> None:
     async with running() as peers:
         await peers.leader()
         holder = queue_of(peers["a"].store)
@@ -209,7 +206,7 @@ async def test_a_returned_item_wakes_a_waiting_consumer(autojump_clock: trio.abc
 
 
 async def test_waiting_consumers_send_no_commands(autojump_clock: trio.abc.Clock) -> None:
-    """Many tasks that wait cause no command and no lease."""
+    """They hold no leases either."""
     async with running() as peers, trio.open_nursery() as nursery:
         await peers.leader()
         for node_id in "abc":
@@ -228,7 +225,9 @@ async def test_waiting_consumers_send_no_commands(autojump_clock: trio.abc.Clock
 
 
 async def test_writes_with_an_acknowledgement_are_atomic(autojump_clock: trio.abc.Clock) -> None:
-    """Both have one revision. After it, the item is not delivered again, even if the body raises."""
+    """The writes and the item's deletion share one revision. The item is then never redelivered, even if the consumer
+    raises.
+    """
     async with Cluster("a") as cluster:
         store, queue = cluster.store, queue_of(cluster.store)
         await queue.put("item")
@@ -247,7 +246,7 @@ async def test_writes_with_an_acknowledgement_are_atomic(autojump_clock: trio.ab
 
 
 async def test_a_failed_acknowledgement_keeps_the_item(autojump_clock: trio.abc.Clock) -> None:
-    """If the body catches the error, the end of the block does not acknowledge the item."""
+    """If the consumer catches the error, exiting the ``with`` block does not acknowledge the item."""
     async with Cluster("a") as cluster:
         queue = queue_of(cluster.store)
         await queue.put("item")
@@ -263,7 +262,7 @@ async def test_a_failed_acknowledgement_keeps_the_item(autojump_clock: trio.abc.
 
 
 async def test_a_lagging_peer_can_revive_a_dead_item(autojump_clock: trio.abc.Clock) -> None:
-    """A replica that is behind is brought up to date before the call returns False."""
+    """``revive`` lets a stale replica catch up before concluding that there is no such item."""
     async with running() as peers:
         leader = await peers.leader()
         behind = (await peers.followers())[0]
@@ -287,7 +286,7 @@ async def test_a_lagging_peer_can_revive_a_dead_item(autojump_clock: trio.abc.Cl
 
 
 async def test_take_nowait_returns_a_free_item_or_raises(autojump_clock: trio.abc.Clock) -> None:
-    """It returns a free item, or raises trio.WouldBlock. Held items do not count."""
+    """It raises trio.WouldBlock if all remaining items are held."""
     async with Cluster("a") as cluster:
         queue = queue_of(cluster.store)
         await queue.put_many([1, 2])
@@ -315,8 +314,8 @@ async def test_take_nowait_knows_of_every_put_that_has_returned(autojump_clock: 
 # -- the dead ----------------------------------------------------------------------------------------------------------
 
 
-async def test_an_item_is_set_aside_after_too_many_deliveries(autojump_clock: trio.abc.Clock) -> None:
-    """After too many deliveries, the next items follow. If it is revived, it has its old place."""
+async def test_an_item_becomes_a_dead_letter_after_too_many_deliveries(autojump_clock: trio.abc.Clock) -> None:
+    """Later items are then delivered. A revived item returns to its original position."""
     async with Cluster("a") as cluster:
         queue = queue_of(cluster.store, max_deliveries=3)
         await queue.put_many(["poison", "other", "last"])
@@ -337,7 +336,9 @@ async def test_an_item_is_set_aside_after_too_many_deliveries(autojump_clock: tr
 
 
 async def test_a_dead_item_can_be_discarded(autojump_clock: trio.abc.Clock) -> None:
-    """Then it is deleted. ``take_nowait`` also sets items aside, and then raises trio.WouldBlock."""
+    """Discarding deletes the item. ``take_nowait`` does not deliver a dead letter, and raises trio.WouldBlock
+    instead.
+    """
     async with Cluster("a") as cluster:
         queue = queue_of(cluster.store, max_deliveries=1)
         await queue.put("poison")

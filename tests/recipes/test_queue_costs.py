@@ -182,7 +182,7 @@ async def test_many_dead_consumers_are_overtaken_together_and_items_stay_in_orde
 
 
 @pytest.mark.parametrize("loss", ["key", "lease", slow("outage")])
-async def test_a_consumer_that_loses_its_place_keeps_waiting(autojump_clock, loss):
+async def test_a_consumer_that_loses_its_position_in_line_keeps_waiting(autojump_clock, loss):
     async with working() as workers:
         store, (follower, _) = workers.leader.store, await workers.peers.followers()
         workers.start(follower)

@@ -1,4 +1,4 @@
-"""Items that fail: their pauses grow, they do not delay others, and finally they are set aside."""
+"""Failing items are retried with backoff, do not delay other items, and eventually become dead letters."""
 # ruff: noqa: PT012  # a whole block raises
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Tries:
 
 @pytest.mark.slow
 async def test_a_failing_item_does_not_block_later_items(autojump_clock: trio.abc.Clock) -> None:
-    """All consumers respect its growing pauses, and process later items at once."""
+    """All consumers respect its exponential backoff, and process later items immediately."""
     async with running() as peers, trio.open_nursery() as nursery:
         await peers.leader()
         tries, put_at = Tries(), trio.current_time()
@@ -60,8 +60,8 @@ async def test_a_failing_item_does_not_block_later_items(autojump_clock: trio.ab
 
 
 @pytest.mark.portable
-async def test_pauses_double_up_to_ten_minutes(autojump_clock: trio.abc.Clock) -> None:
-    """Each pause has the right length, or some heartbeats more."""
+async def test_the_retry_delay_doubles_up_to_ten_minutes(autojump_clock: trio.abc.Clock) -> None:
+    """Each delay may run over by a few heartbeats."""
     slow = Settings(heartbeat_interval_s=5.0, election_timeout_s=20.0)
     async with Cluster("a", settings=slow) as cluster, trio.open_nursery() as nursery:
         tries, queue = Tries(), Queue(cluster.store, "mails", retry_after_s=60.0)
@@ -75,8 +75,8 @@ async def test_pauses_double_up_to_ten_minutes(autojump_clock: trio.abc.Clock) -
         nursery.cancel_scope.cancel()
 
 
-async def test_an_item_that_fails_too_often_is_set_aside_by_default(autojump_clock: trio.abc.Clock) -> None:
-    """This happens after 25 deliveries, with one warning. The item is listed with its deliveries and its error."""
+async def test_an_item_becomes_a_dead_letter_after_25_failures_by_default(autojump_clock: trio.abc.Clock) -> None:
+    """One warning is logged, and the item is listed with its delivery count and its error."""
     async with Cluster("a") as cluster, trio.open_nursery() as nursery:
         queue, tries = Queue(cluster.store, "mails", retry_after_s=0.0), Tries()
         with structlog.testing.capture_logs() as logs:
@@ -93,7 +93,9 @@ async def test_an_item_that_fails_too_often_is_set_aside_by_default(autojump_clo
 
 
 async def test_a_dead_item_can_be_revived_or_discarded(autojump_clock: trio.abc.Clock) -> None:
-    """Any peer can do that. A revived item starts with one delivery and no pause, and no other key remains."""
+    """Any peer can do either. A revived item is delivered without delay and with its count reset, and no keys are left
+    behind.
+    """
     async with running() as peers:
         await peers.leader()
         queue, other = (queue_of(peers[name].store, max_deliveries=1, retry_after_s=9.0) for name in "ab")
@@ -112,8 +114,8 @@ async def test_a_dead_item_can_be_revived_or_discarded(autojump_clock: trio.abc.
         assert ([], 0) == left_behind(peers["c"])
 
 
-async def test_an_item_whose_consumers_died_is_set_aside_as_well(autojump_clock: trio.abc.Clock) -> None:
-    """This happens when the next consumer would get it. There is no error to report."""
+async def test_an_item_whose_consumers_died_also_becomes_a_dead_letter(autojump_clock: trio.abc.Clock) -> None:
+    """This happens when the next consumer would receive it. There is no error to report."""
     async with running() as peers, trio.open_nursery() as nursery:
         leader = await peers.leader()
         victim, other = peers.without(leader)
@@ -139,8 +141,9 @@ async def test_an_item_whose_consumers_died_is_set_aside_as_well(autojump_clock:
 
 
 async def test_a_failed_acknowledgement_delays_the_next_delivery(autojump_clock: trio.abc.Clock) -> None:
-    """There is a pause even if the body catches the error. Otherwise the item would be delivered repeatedly without a
-    pause."""
+    """The delay applies even if the consumer catches the error. Otherwise the item would be redelivered in a tight
+    loop.
+    """
     async with Cluster("a") as cluster:
         queue = queue_of(cluster.store, retry_after_s=5.0)
         await queue.put("item")
@@ -152,8 +155,12 @@ async def test_a_failed_acknowledgement_delays_the_next_delivery(autojump_clock:
             assert 5.0 <= trio.current_time() - failed < 6.0
 
 
-async def test_a_cancelled_body_gives_back_at_once_and_then_after_a_pause(autojump_clock: trio.abc.Clock) -> None:
-    """The first cancellation may mean that the process stops. After more, the item may always take too long."""
+async def test_a_cancelled_delivery_is_retried_at_once_the_first_time_then_with_backoff(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    """The first cancellation may just be a process shutting down. Further ones suggest that the item always takes too
+    long.
+    """
     async with Cluster("a") as cluster:
         queue = queue_of(cluster.store, retry_after_s=5.0)
         await queue.put_many(["slow", "quick"])
@@ -168,7 +175,6 @@ async def test_a_cancelled_body_gives_back_at_once_and_then_after_a_pause(autoju
 
 
 async def test_an_error_after_the_acknowledgement_does_not_redeliver(autojump_clock: trio.abc.Clock) -> None:
-    """The item is done, even if the body raises afterwards."""
     async with Cluster("a") as cluster:
         queue = queue_of(cluster.store, max_deliveries=1, retry_after_s=5.0)
         await queue.put("item")
@@ -232,8 +238,9 @@ async def test_a_full_map_stops_consumers_until_there_is_room(autojump_clock):
 
 
 async def test_consumers_of_earlier_versions_share_the_queue(autojump_clock: trio.abc.Clock) -> None:
-    """They skip items with a claim, so also items in a pause. Items that they set aside are listed. If they revive an
-    item, a harmless key remains."""
+    """They skip claimed items, which include those waiting for a retry. Their dead letters are listed. If they revive
+    an item, a harmless key remains.
+    """
     async with Cluster("a") as cluster:
         store, queue = cluster.store, queue_of(cluster.store, max_deliveries=2, retry_after_s=5.0)
         await queue.put("item")
@@ -259,7 +266,7 @@ async def test_consumers_of_earlier_versions_share_the_queue(autojump_clock: tri
 
 
 @pytest.mark.parametrize("failures", [0, 1])
-async def test_a_take_that_is_cancelled_before_its_body_is_not_a_delivery(autojump_clock, failures):
+async def test_a_take_cancelled_before_it_yields_the_item_does_not_count_as_a_delivery(autojump_clock, failures):
     async with Peers(3, seed=1) as peers:
         peers.network.set_faults(delay_s=(0.002, 0.002))
         queue = Queue(peers[await peers.leader()].store, "polled", max_deliveries=2, retry_after_s=0)

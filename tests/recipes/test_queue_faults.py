@@ -1,5 +1,4 @@
-"""The queue while processes die, are disconnected or cancelled: each item has one consumer at a time, and none is
-lost."""
+"""The queue under crashes, partitions and cancellations: each item has one consumer at a time, and none is lost."""
 # ruff: noqa: PT012  # a whole block raises
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from replikv.recipes.queue import _Plan
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
 async def test_the_item_of_a_process_that_dies_is_delivered_again(autojump_clock: trio.abc.Clock, role: str) -> None:
-    """This happens after its lease has ended, at its old place."""
+    """The item is redelivered only after the consumer's lease expires."""
     async with running() as peers, trio.open_nursery() as nursery:
         leader = await peers.leader()
         victim = leader if role == "leader" else peers.without(leader)[0]
@@ -48,7 +47,7 @@ async def hold_until_closed(hands: Hands, queue: Queue) -> None:
 
 
 async def test_a_disconnected_consumer_stops_before_redelivery(autojump_clock: trio.abc.Clock) -> None:
-    """Its body is cancelled with LeaseExpiredError before the item is delivered to another consumer."""
+    """The consumer is cancelled with LeaseExpiredError before another consumer receives the item."""
     async with running() as peers, trio.open_nursery() as nursery:
         leader = await peers.leader()
         victim, other = peers.without(leader)
@@ -82,7 +81,7 @@ async def test_a_disconnected_consumer_stops_before_redelivery(autojump_clock: t
 
 
 async def test_a_lost_claim_cannot_acknowledge(autojump_clock: trio.abc.Clock) -> None:
-    """A consumer that has lost its claim cannot delete the item, nor take it from the next consumer."""
+    """The former consumer's fenced writes fail, and it cannot take the item away from the next consumer."""
     async with Cluster("a") as cluster:
         queue = queue_of(cluster.store)
         await queue.put("item")
@@ -98,7 +97,7 @@ async def test_a_lost_claim_cannot_acknowledge(autojump_clock: trio.abc.Clock) -
         assert "the holder" == cluster.store["by"]
 
 
-async def test_deleting_a_claim_cancels_the_body(autojump_clock: trio.abc.Clock) -> None:
+async def test_deleting_a_claim_cancels_the_consumer(autojump_clock: trio.abc.Clock) -> None:
     """This happens as soon as the process receives the change. The item can be taken again at once."""
     async with running() as peers:
         await peers.leader()
@@ -114,8 +113,8 @@ async def test_deleting_a_claim_cancels_the_body(autojump_clock: trio.abc.Clock)
         assert ([], 0) == left_behind(peers["c"])
 
 
-async def test_nothing_is_done_with_the_acknowledgement_of_a_lost_claim(autojump_clock: trio.abc.Clock) -> None:
-    """The holder gets an error, and the item is delivered again."""
+async def test_acknowledging_a_lost_claim_raises_and_writes_nothing(autojump_clock: trio.abc.Clock) -> None:
+    """The item stays in the queue."""
     async with Cluster("a") as cluster:
         queue = queue_of(cluster.store)
         await queue.put("item")
@@ -129,8 +128,8 @@ async def test_nothing_is_done_with_the_acknowledgement_of_a_lost_claim(autojump
         assert 1 == queue.size
 
 
-async def test_the_body_needs_no_lease_after_an_explicit_acknowledgement(autojump_clock: trio.abc.Clock) -> None:
-    """The rest of the body continues, even if its process is disconnected for longer than the lease."""
+async def test_a_consumer_needs_no_lease_after_an_explicit_acknowledgement(autojump_clock: trio.abc.Clock) -> None:
+    """The rest of the ``with`` block runs, even if the process is partitioned for longer than the lease's TTL."""
     async with running() as peers:
         victim = (await peers.followers())[0]
         queue = queue_of(victim.store)
@@ -145,8 +144,9 @@ async def test_the_body_needs_no_lease_after_an_explicit_acknowledgement(autojum
 
 
 async def test_a_stale_replica_claims_no_item(autojump_clock: trio.abc.Clock) -> None:
-    """A command that is based on an old state of the item does nothing if the item was claimed, taken or revived since.
-    A revived item counts its deliveries from 0 again, so the number alone is not enough."""
+    """A command based on a stale state of the item does nothing if the item has since been claimed, acknowledged or
+    revived. Reviving resets the delivery count, so comparing the count alone is not enough.
+    """
     async with Cluster("a") as cluster:
         store, queue = cluster.store, queue_of(cluster.store, max_deliveries=2)
         await queue.put("item")
@@ -190,8 +190,9 @@ async def fail_once(queue: Queue) -> None:
 
 @pytest.mark.slow
 async def test_many_consumers_in_many_processes_get_each_item_once(autojump_clock: trio.abc.Clock) -> None:
-    """Seven processes with three consumers each wait when 210 items come at once. Each item is delivered once, with few
-    commands, although all consumers try the first one."""
+    """Seven processes with three consumers each are waiting when 210 items arrive at once. Few commands are needed per
+    item, although all consumers race for the first one.
+    """
     taken: list[int] = []
     async with running("abcdefg", voters_max=7) as peers:
         await peers.leader()
@@ -266,8 +267,8 @@ async def test_a_claim_that_times_out_raises_unavailable_error(autojump_clock: t
                 assert "item" == item
 
 
-async def test_a_put_that_got_no_number_has_put_nothing(autojump_clock: trio.abc.Clock) -> None:
-    """The error is UnavailableError, because there is surely no item, whatever happened to the number."""
+async def test_a_put_that_cannot_allocate_a_number_raises_unavailable_error(autojump_clock: trio.abc.Clock) -> None:
+    """The item was definitely not stored, whether or not the counter was incremented."""
     async with running() as peers:
         leader = await peers.leader()
         queue = queue_of(leader.store)

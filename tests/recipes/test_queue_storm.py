@@ -1,5 +1,6 @@
-"""The queue against a model, and under random faults: no item is lost or duplicated, and each repeated delivery has a
-reason."""
+"""The queue against a model and under random faults: no item is lost or duplicated, and every redelivery has
+a cause.
+"""
 
 from __future__ import annotations
 
@@ -160,8 +161,8 @@ class World:
 @pytest.mark.portable
 @settings(max_examples=60)
 @given(steps=st.lists(STEPS, max_size=30))
-def test_a_queue_equals_the_model(steps: list[tuple[str, int]]) -> None:
-    """Items are taken, returned, lost, set aside and revived. At the end, all remaining items can be taken."""
+def test_the_queue_behaves_like_the_model(steps: list[tuple[str, int]]) -> None:
+    """Items are taken, requeued, lost, dead-lettered and revived. At the end, all remaining items can be taken."""
     trio.run(follow_the_model, steps, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
@@ -328,7 +329,6 @@ def judged(*stays: tuple[Any, ...]) -> None:
     ],
 )
 def test_the_checker_detects_each_kind_of_violation(stays: list[tuple[Any, ...]], reason: str) -> None:
-    """The check detects each kind of violation."""
     judged(("a", 1, 0.0, 1.0), ("a", 2, 1.0, 2.0, True))
     with pytest.raises(AssertionError, match=reason):
         judged(*stays)

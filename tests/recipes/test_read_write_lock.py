@@ -1,4 +1,4 @@
-"""The lock for many readers or one writer: neither starves."""
+"""The read-write lock: many readers or one writer, and neither side starves."""
 
 from __future__ import annotations
 
@@ -52,10 +52,10 @@ async def test_readers_share_and_writers_exclude_in_arrival_order(
 
 
 @pytest.mark.parametrize(("lost", "next_in"), [("w", ["r1", "r2"]), ("r", ["w1"])])
-async def test_waiters_get_the_lock_when_a_holder_is_cut_off(
+async def test_waiters_get_the_lock_when_a_holder_is_partitioned(
     autojump_clock: trio.abc.Clock, lost: str, next_in: list[str]
 ) -> None:
-    """This applies to writers and readers, when the lease has expired."""
+    """They get it once the holder's lease expires, whether the holder is a reader or a writer."""
     stays = Stays()
     async with running() as peers:
         await peers.leader()
@@ -74,8 +74,7 @@ async def test_waiters_get_the_lock_when_a_holder_is_cut_off(
             leave.set()
 
 
-async def test_a_writer_that_gives_up_lets_the_readers_behind_it_in(autojump_clock: trio.abc.Clock) -> None:
-    """If it is cancelled while it waits, the readers behind it enter."""
+async def test_cancelling_a_waiting_writer_admits_the_readers_behind_it(autojump_clock: trio.abc.Clock) -> None:
     stays = Stays()
     async with running() as peers:
         await peers.leader()
@@ -100,8 +99,8 @@ async def test_a_writer_that_gives_up_lets_the_readers_behind_it_in(autojump_clo
             leave.set()
 
 
-async def test_attempts_do_not_wait() -> None:
-    """A reader gets the lock beside other readers. A task that would have to wait gets trio.WouldBlock."""
+async def test_nowait_calls_raise_would_block_instead_of_waiting() -> None:
+    """A reader still succeeds alongside other readers."""
     async with Cluster("a") as cluster:
         one, two, three = (ReadWriteLock(cluster.store, "job") for _ in range(3))
         async with one.read_nowait(), two.read_nowait():
@@ -117,8 +116,8 @@ async def test_attempts_do_not_wait() -> None:
         assert (["key"], 0) == left_behind(cluster)
 
 
-async def test_a_task_that_reads_may_neither_read_nor_write_inside() -> None:
-    """If a writer came in between, both would wait for each other."""
+async def test_a_task_that_holds_a_read_lock_cannot_acquire_the_lock_again() -> None:
+    """If a writer queued up between the two acquisitions, the task and the writer would deadlock."""
     async with Cluster("a") as cluster:
         lock = ReadWriteLock(cluster.store, "job")
         for enter in (lock.read, lock.write):

@@ -1,4 +1,4 @@
-"""The registry: running services are found, ended ones are removed, and failing endpoints are skipped."""
+"""The service registry: running services are listed, stopped ones are removed, and failing endpoints are skipped."""
 # ruff: noqa: PT012  # a whole block raises
 
 from __future__ import annotations
@@ -84,8 +84,8 @@ async def serve(nursery: trio.Nursery, cluster: Cluster, *names: str) -> list[Se
 # -- registrations -----------------------------------------------------------------------------------------------------
 
 
-async def test_an_endpoint_is_listed_everywhere_while_its_block_runs(autojump_clock: trio.abc.Clock) -> None:
-    """It has its metadata. At the end of the block, its key and lease are deleted at once."""
+async def test_an_endpoint_is_listed_on_every_peer_while_it_is_registered(autojump_clock: trio.abc.Clock) -> None:
+    """The listing includes its metadata. When the ``with`` block exits, its key and lease are deleted immediately."""
     async with running() as peers:
         await peers.leader()
         registry = registry_of(peers["a"])
@@ -109,7 +109,7 @@ async def test_an_endpoint_is_listed_everywhere_while_its_block_runs(autojump_cl
         assert trio.current_time() - left < 0.5
 
 
-async def test_an_error_of_the_body_is_not_wrapped(autojump_clock: trio.abc.Clock) -> None:
+async def test_an_exception_in_the_with_block_propagates_unwrapped(autojump_clock: trio.abc.Clock) -> None:
     """An exception keeps its cause, a group is unchanged, and the endpoint is removed."""
     async with Cluster("a") as cluster:
         registry = registry_of(cluster)
@@ -153,7 +153,7 @@ async def run_until_closed_at(cluster: Cluster, address: str, task_status: trio.
 
 @pytest.mark.slow
 async def test_a_disconnected_service_is_listed_again_when_it_returns(autojump_clock: trio.abc.Clock) -> None:
-    """The body continues. When the connection is back, the endpoint is listed with its last metadata."""
+    """The ``with`` block keeps running. Once the partition heals, the endpoint is listed with its latest metadata."""
     async with running(request_timeout_s=2.0) as peers:
         leader = await peers.leader()
         victim, other = peers.without(leader)
@@ -173,7 +173,7 @@ async def test_a_disconnected_service_is_listed_again_when_it_returns(autojump_c
 
 @pytest.mark.portable
 async def test_a_change_of_leader_unlists_no_endpoint(autojump_clock: trio.abc.Clock) -> None:
-    """Ten leaders are disconnected, one after the other. The other peers list all endpoints all the time."""
+    """The leader is partitioned ten times in a row, and every peer lists all endpoints throughout."""
     async with running() as peers, trio.open_nursery() as nursery:
         leader = await peers.leader()
         for cluster in peers.all:
@@ -215,7 +215,7 @@ async def test_an_address_belongs_to_its_last_registration(autojump_clock: trio.
 
 
 async def test_a_live_service_whose_entry_is_deleted_is_listed_again(autojump_clock: trio.abc.Clock) -> None:
-    """It is listed at once, with its last metadata, whenever any peer deletes it."""
+    """It is relisted immediately and with its latest metadata, however often its key is deleted."""
     async with running() as peers:
         await peers.leader()
         async with registry_of(peers["a"]).register("payments", "here", metadata={"n": 1}) as registration:
@@ -233,9 +233,10 @@ async def test_a_live_service_whose_entry_is_deleted_is_listed_again(autojump_cl
         assert ([], 0) == left_behind(peers["c"])
 
 
-async def test_an_address_falls_back_to_the_registration_that_is_left(autojump_clock: trio.abc.Clock) -> None:
-    """Of three registrations of one address, the newest is listed. When it ends, another one is. The log has one line
-    about it."""
+async def test_an_address_falls_back_to_a_remaining_registration(autojump_clock: trio.abc.Clock) -> None:
+    """Of three registrations of one address, the newest is listed. When it goes away, another takes over. Takeovers are
+    logged as warnings.
+    """
     async with running() as peers, trio.open_nursery() as nursery:
         leader = await peers.leader()
         dying, first = peers.without(leader)
@@ -261,7 +262,7 @@ async def test_an_address_falls_back_to_the_registration_that_is_left(autojump_c
 
 
 async def test_a_returning_service_does_not_take_over_a_reused_address(autojump_clock: trio.abc.Clock) -> None:
-    """If another process has registered the address meanwhile, it keeps the address until it ends."""
+    """A process that registered the address in the meantime keeps it until it deregisters."""
     async with running(request_timeout_s=2.0) as peers, trio.open_nursery() as nursery:
         leader = await peers.leader()
         victim, other = peers.without(leader)
@@ -278,8 +279,10 @@ async def test_a_returning_service_does_not_take_over_a_reused_address(autojump_
         nursery.cancel_scope.cancel()
 
 
-async def test_an_edited_entry_is_deleted_with_its_process(autojump_clock: trio.abc.Clock) -> None:
-    """The new value is listed, although it was put without the lease, and is removed at the end of the block."""
+async def test_an_edited_entry_is_still_deleted_with_its_registration(autojump_clock: trio.abc.Clock) -> None:
+    """The new value is listed although it was written without the lease, and is removed when the ``with``
+    block exits.
+    """
     async with Cluster("a") as cluster:
         async with registry_of(cluster).register("payments", "here", metadata={"n": 1}):
             await cluster.store.put("services/payments/here", {"draining": True})
@@ -306,8 +309,9 @@ async def test_the_metadata_can_be_replaced(autojump_clock: trio.abc.Clock) -> N
                 assert {"weight": 9} == registry.resolve("payments")[0].metadata
 
 
-async def test_metadata_of_an_update_with_unknown_outcome_is_registered_again(autojump_clock: trio.abc.Clock) -> None:
-    """After an update with an unknown outcome, the new metadata is in force in the end."""
+async def test_a_metadata_update_with_an_unknown_outcome_eventually_takes_effect(
+    autojump_clock: trio.abc.Clock,
+) -> None:
     async with running() as peers:
         leader = await peers.leader()
         async with registry_of(leader).register("payments", "here", metadata={"n": 1}) as registration:
@@ -340,7 +344,7 @@ async def test_an_update_waits_for_a_registration_that_is_under_way(autojump_clo
 
 
 async def test_invalid_arguments_are_refused(autojump_clock: trio.abc.Clock) -> None:
-    """Invalid arguments are rejected before anything is put. An error of the first registration is not wrapped."""
+    """Nothing is written, and an error from the initial registration propagates unwrapped."""
     async with Cluster("a") as cluster:
         registry = registry_of(cluster)
         for service in ("", "a/b"):
@@ -363,8 +367,9 @@ async def test_invalid_arguments_are_refused(autojump_clock: trio.abc.Clock) -> 
 
 
 async def test_a_watch_yields_the_endpoints_and_each_change(autojump_clock: trio.abc.Clock) -> None:
-    """It begins with the present list, also an empty one. Other services, and puts without a change, give no new
-    list."""
+    """The current list comes first, even if it is empty. Other services and writes that change nothing yield no new
+    list.
+    """
     async with running() as peers, trio.open_nursery() as nursery:
         await peers.leader()
         told: list[list[tuple[str, dict[str, Any]]]] = []
@@ -394,7 +399,7 @@ async def test_a_watch_yields_the_endpoints_and_each_change(autojump_clock: trio
 
 @pytest.mark.slow
 async def test_a_slow_reader_gets_only_the_newest_endpoints(autojump_clock: trio.abc.Clock) -> None:
-    """This holds after a thousand changes that the history no longer has. A cancelled step loses nothing."""
+    """This holds even after a thousand changes that have been compacted. Cancelling ``anext`` loses nothing."""
     with trio.fail_after(600.0):
         async with Cluster("a", settings=Settings(history_revisions=100)) as cluster:
             watch = registry_of(cluster).watch("payments")
@@ -413,7 +418,7 @@ async def test_a_slow_reader_gets_only_the_newest_endpoints(autojump_clock: trio
 
 
 async def test_a_watch_yields_copies(autojump_clock: trio.abc.Clock) -> None:
-    """If the reader changes a list, later lists are still right."""
+    """Mutating a yielded list does not affect later ones."""
     async with Cluster("a") as cluster:
         watch = registry_of(cluster).watch("payments")
         async with registry_of(cluster).register("payments", "here", metadata={"n": 1}) as registration:
@@ -457,7 +462,9 @@ async def test_endpoints_are_picked_round_robin_as_they_change(autojump_clock: t
 
 
 async def test_a_failed_endpoint_is_skipped_for_a_time(autojump_clock: trio.abc.Clock) -> None:
-    """If all have failed, the one that failed longest ago is picked. After the time, an endpoint is picked normally."""
+    """If all have failed, the one that failed longest ago is picked. After ``retry_after_s``, an endpoint rejoins the
+    rotation.
+    """
     async with Cluster("a") as cluster, trio.open_nursery() as nursery:
         await serve(nursery, cluster, "a", "b", "c")
         balancer = registry_of(cluster).balancer("payments", retry_after_s=5.0)
@@ -487,8 +494,8 @@ async def test_a_failed_endpoint_is_skipped_for_a_time(autojump_clock: trio.abc.
         nursery.cancel_scope.cancel()
 
 
-async def test_a_skip_time_of_zero_skips_no_endpoint(autojump_clock: trio.abc.Clock) -> None:
-    """With 0, a failed endpoint is not skipped."""
+async def test_a_failed_endpoint_is_picked_again_after_exactly_retry_after_s(autojump_clock: trio.abc.Clock) -> None:
+    """With ``retry_after_s=0``, it is never skipped."""
     async with Cluster("a") as cluster, trio.open_nursery() as nursery:
         for address in ("one", "two"):
             await nursery.start(Server(cluster, address).run)
@@ -500,8 +507,8 @@ async def test_a_skip_time_of_zero_skips_no_endpoint(autojump_clock: trio.abc.Cl
         nursery.cancel_scope.cancel()
 
 
-async def test_a_cancellation_from_outside_is_no_failure_of_the_endpoint(autojump_clock: trio.abc.Clock) -> None:
-    """A timeout inside the block is a failure."""
+async def test_an_outside_cancellation_does_not_count_as_an_endpoint_failure(autojump_clock: trio.abc.Clock) -> None:
+    """A timeout inside the ``with`` block does count."""
     async with Cluster("a") as cluster, trio.open_nursery() as nursery:
         await serve(nursery, cluster, "a", "b")
         balancer = registry_of(cluster).balancer("payments")
@@ -517,7 +524,7 @@ async def test_a_cancellation_from_outside_is_no_failure_of_the_endpoint(autojum
         nursery.cancel_scope.cancel()
 
 
-async def test_a_new_registration_starts_without_old_reports(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_new_registration_clears_the_failures_of_its_address(autojump_clock: trio.abc.Clock) -> None:
     """An endpoint that failed and was restarted at the same address is picked at once."""
     async with Cluster("a") as cluster, trio.open_nursery() as nursery:
         _, b = await serve(nursery, cluster, "a", "b")
@@ -532,8 +539,7 @@ async def test_a_new_registration_starts_without_old_reports(autojump_clock: tri
         nursery.cancel_scope.cancel()
 
 
-async def test_a_call_waits_for_the_first_endpoint(autojump_clock: trio.abc.Clock) -> None:
-    """If there is none, it waits until any peer registers one."""
+async def test_the_balancer_waits_until_an_endpoint_is_registered(autojump_clock: trio.abc.Clock) -> None:
     async with running() as peers, trio.open_nursery() as nursery:
         await peers.leader()
         called_at = []
@@ -599,7 +605,7 @@ async def pick_as_the_model(steps: list[tuple[str, Any]]) -> None:
                     assert sorted(list(last) * rounds) == picks
 
 
-async def test_the_endpoint_block_calls_overridden_report_methods(autojump_clock):
+async def test_the_endpoint_context_manager_calls_overridden_report_methods(autojump_clock):
     async with Cluster("a") as cluster:
         registry, failures, successes = ServiceRegistry(cluster.store), [], []
         balancer = registry.balancer("payments")

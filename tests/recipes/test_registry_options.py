@@ -31,7 +31,7 @@ def listed(registry):
 # -- register ----------------------------------------------------------------------------------------------------------
 
 
-async def test_without_waiting_the_block_is_entered_in_an_outage_and_listed_after_it(autojump_clock):
+async def test_register_with_wait_false_enters_during_an_outage_and_is_listed_after_it(autojump_clock):
     async with running() as peers:
         cluster = peers.without(await peers.leader())[0]
         registry = ServiceRegistry(cluster.store, ttl_s=600)
@@ -51,7 +51,7 @@ async def test_without_waiting_the_block_is_entered_in_an_outage_and_listed_afte
         assert "service not listed" in [line["event"] for line in logs]
 
 
-async def test_without_waiting_a_new_registration_still_replaces_an_older_one(autojump_clock):
+async def test_register_with_wait_false_still_replaces_an_older_registration(autojump_clock):
     async with Cluster("a") as cluster:
         registry = ServiceRegistry(cluster.store)
         async with registry.register("api", "here"), registry.register("api", "here", metadata={"n": 1}, wait=False):
@@ -82,7 +82,9 @@ async def test_an_update_right_after_entering_is_never_lost(autojump_clock, step
     ],
     ids=["service", "address", "ttl", "long address", "metadata", "large metadata"],
 )
-async def test_without_waiting_invalid_arguments_still_raise(autojump_clock, error, service, address, metadata, ttl_s):
+async def test_register_with_wait_false_still_rejects_invalid_arguments(
+    autojump_clock, error, service, address, metadata, ttl_s
+):
     async with Cluster("a") as cluster:
         with pytest.raises(error):
             async with ServiceRegistry(cluster.store, ttl_s=ttl_s).register(
@@ -91,7 +93,7 @@ async def test_without_waiting_invalid_arguments_still_raise(autojump_clock, err
                 pytest.fail("entered")
 
 
-async def test_without_waiting_a_closed_cluster_still_raises(autojump_clock):
+async def test_register_with_wait_false_still_raises_on_a_closed_cluster(autojump_clock):
     async with Cluster("a") as cluster:
         registry = ServiceRegistry(cluster.store)
     with pytest.raises(ClusterClosedError):
@@ -107,7 +109,7 @@ def sigterm():
     signal.signal(signal.SIGTERM, previous)
 
 
-async def test_a_stopping_server_withdraws_within_half_a_second_and_its_block_goes_on(autojump_clock, sigterm):
+async def test_a_stopping_server_withdraws_within_half_a_second_and_keeps_running(autojump_clock, sigterm):
     async with Cluster("a") as cluster:
         registry = ServiceRegistry(cluster.store)
         async with (
@@ -136,7 +138,9 @@ async def test_another_worker_lists_the_address_that_one_withdraws(autojump_cloc
 
 @pytest.mark.parametrize(("handler", "count"), [(None, 0), (signal.SIG_DFL, 0), (lambda *_: None, 1)])
 async def test_a_signal_handler_that_hides_the_stop_is_reported_once(autojump_clock, sigterm, handler, count):
-    """The default action ends the process at once, and is in place while some servers import the application."""
+    """The default action is not reported: it terminates the process at once, and is in place while some servers import
+    the application.
+    """
     async with Cluster("a") as cluster:
         with capture_logs() as logs:
             async with ServiceRegistry(cluster.store).register("api", "here", withdraw_on_stop=True):
@@ -265,7 +269,7 @@ async def test_a_subclass_resolves_once_for_each_pick(autojump_clock):
 
 
 @pytest.mark.parametrize("kind", [ServiceRegistry, Subclass])
-async def test_where_limits_the_picks_even_if_all_of_them_have_failed(autojump_clock, kind):
+async def test_the_where_filter_applies_even_if_all_matching_endpoints_have_failed(autojump_clock, kind):
     async with registry_with("ABab", kind) as registry:
         balancer = registry.balancer("api", where=lambda endpoint: endpoint.metadata["upper"])
         assert "ABAB" == picks(balancer, 4)
@@ -275,7 +279,7 @@ async def test_where_limits_the_picks_even_if_all_of_them_have_failed(autojump_c
         assert "AA" == picks(balancer, 2)
 
 
-async def test_a_call_waits_until_an_endpoint_satisfies_where(autojump_clock):
+async def test_the_balancer_waits_until_an_endpoint_passes_the_where_filter(autojump_clock):
     async with Cluster("a") as cluster:
         registry = ServiceRegistry(cluster.store)
         balancer = registry.balancer("api", where=lambda endpoint: endpoint.metadata["version"] == 2)

@@ -1,4 +1,4 @@
-"""A due run begins once, in one process, whatever happens to the others."""
+"""Scheduled jobs: each due run starts only once and in one process, whatever happens to the other processes."""
 
 import asyncio
 import datetime
@@ -64,7 +64,7 @@ async def job_of(cluster):
 @pytest.mark.parametrize(("end", "within_s"), [("shutdown", 1), ("kill", 10)])
 @pytest.mark.parametrize(("cut_off", "dues"), [("skip", [0, 20]), ("repeat", [0, 0, 20])])
 async def test_another_process_takes_over(end, within_s, cut_off, dues, autojump_clock):
-    """The run that was under way is cut off, and repeated only by choice. The next one is on time."""
+    """The run in progress is aborted, and is repeated only with ``cut_off="repeat"``. The next run is on time."""
     async with running() as peers:
         work = Work(*peers.all, takes_s=5, seconds=20, cut_off=cut_off)
         await work.begun(1)
@@ -80,8 +80,8 @@ async def test_another_process_takes_over(end, within_s, cut_off, dues, autojump
 
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("turns", range(0, 24, 2))
-async def test_a_stop_while_a_run_is_claimed_loses_no_run(turns, autojump_clock):
-    """A run that was claimed and has not begun goes to the next process."""
+async def test_a_shutdown_while_a_run_is_being_claimed_loses_no_run(turns, autojump_clock):
+    """A run that was claimed but has not started passes to the next process."""
     async with running() as peers:
         work = Work(*peers.all, seconds=2, missed="all")
         await work.begun(1)
@@ -94,8 +94,8 @@ async def test_a_stop_while_a_run_is_claimed_loses_no_run(turns, autojump_clock)
 
 
 @pytest.mark.slow
-async def test_a_process_without_a_majority_ends_its_run_first(autojump_clock):
-    """Its fence fails from then on. When it is back, it is a candidate again."""
+async def test_a_partitioned_process_aborts_its_run_before_another_process_starts_one(autojump_clock):
+    """The old run's fence fails from then on. Once the partition heals, the process is a candidate again."""
     async with running() as peers:
         work = Work(*peers.all, takes_s=100, seconds=1)
         await work.begun(1)
@@ -113,8 +113,8 @@ async def test_a_process_without_a_majority_ends_its_run_first(autojump_clock):
 
 
 @pytest.mark.parametrize("kills", [3, pytest.param(100, marks=pytest.mark.long)])
-async def test_no_run_begins_twice_in_many_kills(kills, autojump_clock, tmp_path):
-    """The process that runs the job is killed at any moment, and started again."""
+async def test_no_run_starts_twice_despite_repeated_crashes(kills, autojump_clock, tmp_path):
+    """The process that runs the job is killed at random moments and restarted."""
     chance = random.Random(kills)
     async with running(disks=tmp_path) as peers:
         work = Work(*peers.all, takes_s=0.5, seconds=1, missed="all")
@@ -137,8 +137,8 @@ async def test_a_job_chooses_what_happens_to_missed_runs(missed, dues, autojump_
         assert 1700 < (await job_of(cluster))["next"] - time_of_day() < 3600
 
 
-async def test_another_timetable_counts_from_the_last_run(autojump_clock):
-    """A new release does not wait for the time that the old one has planned."""
+async def test_a_changed_schedule_counts_from_the_last_run(autojump_clock):
+    """A new release does not wait for the time that the old one had planned."""
     async with Cluster("a") as cluster:
         now = time_of_day()
         await cluster.store.put(JobKeys("work").state, JobState("every 1 d", now + 80_000, due=now - 50).stored())
@@ -148,8 +148,7 @@ async def test_another_timetable_counts_from_the_last_run(autojump_clock):
 
 
 @pytest.mark.parametrize("error", [ValueError("no rates"), SystemExit("no rates")], ids=["error", "exit"])
-async def test_a_failed_job_is_logged_and_keeps_its_leadership(error, autojump_clock, caplog):
-    """It is logged and shown, and the process keeps its leadership."""
+async def test_a_failed_run_is_logged_and_recorded_and_its_process_keeps_the_job(error, autojump_clock, caplog):
     cluster, seen = Cluster("a"), []
 
     @Schedule(cluster).every(seconds=2)
@@ -168,8 +167,7 @@ async def test_a_failed_job_is_logged_and_keeps_its_leadership(error, autojump_c
     assert [error] == [record.exc_info[1] for record in caplog.records if record.exc_info]
 
 
-async def test_a_job_is_paused_run_and_resumed(autojump_clock):
-    """A paused job runs on request. The runs of the pause are not made up for."""
+async def test_a_paused_job_runs_only_on_request_and_does_not_catch_up_when_resumed(autojump_clock):
     async with Cluster("a") as cluster:
         work = Work(cluster, seconds=5, missed="all")
         await work.begun(1)
@@ -202,8 +200,8 @@ async def test_a_cron_job_runs_at_its_times(autojump_clock):
         ("2026-10-25T02:10+01:00", ["26 02:30+0100", "27 02:30+0100"]),
     ],
 )
-def test_a_daily_job_runs_once_when_the_clock_changes(start, expected):
-    """Its time does not exist in spring, and comes twice in autumn."""
+def test_a_daily_job_runs_once_across_a_daylight_saving_change(start, expected):
+    """02:30 does not exist on the day of the spring change, and occurs twice on the day of the autumn change."""
     cron, zone = Cron("30 2 * * *", "Europe/Berlin"), zoneinfo.ZoneInfo("Europe/Berlin")
     first = cron.first(datetime.datetime.fromisoformat(start).timestamp(), 0)
     times = (first, cron.after(first, first))
@@ -220,7 +218,7 @@ def test_a_daily_job_runs_once_when_the_clock_changes(start, expected):
         ("*/10 0-3 * * *", range(0, 60, 10), range(4)),
     ],
 )
-def test_a_wildcard_line_runs_whenever_the_local_time_matches_while_the_clocks_change(zone, line, minutes, hours):
+def test_a_wildcard_cron_line_follows_local_time_across_daylight_saving_changes(zone, line, minutes, hours):
     def local(moment):
         return datetime.datetime.fromtimestamp(moment, zoneinfo.ZoneInfo(zone))
 
@@ -255,14 +253,13 @@ def test_a_wildcard_line_runs_whenever_the_local_time_matches_while_the_clocks_c
         (lambda schedule: Schedule(aio.Cluster("a")), "replikv.aio.recipes"),
     ],
 )
-def test_a_wrong_job_fails_where_it_is_declared(declare, words):
-    """The cluster need not run for that."""
+def test_an_invalid_job_is_rejected_when_it_is_declared(declare, words):
+    """The cluster does not have to be running."""
     with pytest.raises(ConfigurationError, match=words):
         declare(Schedule(Cluster("a")))
 
 
-def test_a_cron_line_names_its_extra(monkeypatch):
-    """The library is missing."""
+def test_cron_names_the_extra_to_install_if_cronsim_is_missing(monkeypatch):
     monkeypatch.setitem(sys.modules, "cronsim", None)
     with pytest.raises(ConfigurationError, match=r"replikv\[cron\]"):
         Schedule(Cluster("a")).cron("@daily")
@@ -272,14 +269,14 @@ def test_a_cron_line_names_its_extra(monkeypatch):
 
 
 async def test_a_plain_job_runs_in_a_thread_on_trio():
-    """It reaches the store as any thread of trio does."""
+    """It can use the store through ``trio.from_thread``, like any trio worker thread."""
     async with Cluster("a") as cluster, cluster.store.watch("x") as changes:
         Schedule(cluster).every(hours=1)(lambda: trio.from_thread.run(cluster.store.put, "x", 1))
         assert 1 == (await anext(changes)).value
 
 
-def test_jobs_on_asyncio():
-    """Async ones run in the application's loop, also behind a plain wrapper, and the stop cancels them."""
+def test_async_jobs_run_on_asyncio_and_are_cancelled_at_shutdown():
+    """They run in the application's event loop, even if a plain function returns the coroutine."""
     cluster, ended = aio.Cluster("a"), []
     schedule, begun = aio_recipes.Schedule(cluster, ttl_s=60), asyncio.Queue()
 
@@ -300,8 +297,8 @@ def test_jobs_on_asyncio():
     asyncio.run(main())
 
 
-def test_jobs_on_threads():
-    """The stop tells a plain function and cancels an async one. The run holds its lease until it has returned."""
+def test_a_blocking_cluster_signals_plain_jobs_and_cancels_async_ones_at_shutdown():
+    """A run keeps its lease until its function returns."""
     cluster, seen = blocking.Cluster("a", settings=blocking.Settings(shutdown_timeout_s=60)), queue.Queue()
     schedule = blocking_recipes.Schedule(cluster, ttl_s=60)
 
@@ -326,8 +323,8 @@ def test_jobs_on_threads():
 
 
 @pytest.mark.portable
-def test_a_thread_that_does_not_end_keeps_its_lease(tmp_path):
-    """The stop neither waits for ever, nor lets another run begin beside it."""
+def test_a_job_thread_that_outlives_the_shutdown_keeps_its_lease(tmp_path):
+    """The shutdown neither waits forever nor lets another run start alongside the thread."""
     begun, free, network = threading.Event(), threading.Event(), blocking.MemoryNetwork()
     settings = blocking.Settings(shutdown_timeout_s=0.3)
 
@@ -347,8 +344,10 @@ def test_a_thread_that_does_not_end_keeps_its_lease(tmp_path):
             free.set()
 
 
-async def test_a_plain_job_that_raises_a_cancellation_ends_nothing():
-    """As ``asyncio.run`` does if it awaits a cancelled task. Nobody cancels a thread, so it is an error of the job."""
+async def test_cancelled_error_from_a_plain_job_is_recorded_as_a_job_error():
+    """``asyncio.run`` raises it after awaiting a cancelled task. Threads are never cancelled, so it is the job's own
+    error.
+    """
 
     def work():
         raise asyncio.CancelledError
@@ -363,8 +362,8 @@ async def test_a_plain_job_that_raises_a_cancellation_ends_nothing():
 @pytest.mark.parametrize(
     ("days", "missed", "dues"), [(365, "once", [0, 2]), (365, "skip", [0, 2]), (365, "all", []), (1, "once", [0, 2])]
 )
-async def test_a_job_goes_on_after_a_clock_was_far_ahead(days, missed, dues, autojump_clock):
-    """With ``missed="all"``, the runs up to that time have been made, so the plan holds."""
+async def test_a_job_resumes_after_a_clock_that_was_far_ahead_is_corrected(days, missed, dues, autojump_clock):
+    """With ``missed="all"``, the runs up to that future time count as done, so the planned time stands."""
     async with Cluster("a") as cluster:
         then = time_of_day() + days * 86_400
         await cluster.store.put(JobKeys("work").state, JobState("every 2 s", then + 2, due=then).stored())

@@ -52,7 +52,7 @@ async def test_jobs_run_only_between_start_and_stop_and_then_move_to_another_pro
         assert [("b", "begin"), ("b", "end"), ("a", "begin")] == runs[2:]
 
 
-async def test_the_variable_turns_jobs_off_even_after_start_but_not_run_now(autojump_clock, monkeypatch):
+async def test_replikv_jobs_false_overrides_start_but_not_run_now(autojump_clock, monkeypatch):
     monkeypatch.setenv("REPLIKV_JOBS", "false")
     async with Cluster("a") as cluster:
         runs = []
@@ -65,7 +65,7 @@ async def test_the_variable_turns_jobs_off_even_after_start_but_not_run_now(auto
 
 
 @pytest.mark.parametrize(("name", "value"), [("REPLIKV_JOBS", "never"), ("REPLIKV_JOB", "false")])
-def test_a_mistake_in_the_variable_is_an_error(name, value, monkeypatch):
+def test_an_invalid_or_misspelled_replikv_jobs_variable_is_rejected(name, value, monkeypatch):
     monkeypatch.setenv(name, value)
     with pytest.raises(ConfigurationError, match="REPLIKV_JOBS"):
         Cluster.from_env()
@@ -248,7 +248,7 @@ def test_a_job_that_raises_stop_iteration_does_not_hang(run_now):
         run_now(lambda: next(iter([])), True)
 
 
-def test_start_and_stop_on_asyncio_and_threads():
+def test_start_and_stop_work_on_asyncio_and_threads():
     async def main():
         cluster, began, ended = aio.Cluster("a"), asyncio.Event(), []
         schedule = aio_recipes.Schedule(cluster, autostart=False)

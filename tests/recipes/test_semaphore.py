@@ -74,8 +74,7 @@ async def test_a_cancelled_waiter_frees_no_permit(autojump_clock: trio.abc.Clock
                 event.set()
 
 
-async def test_a_holder_that_is_cut_off_makes_room(autojump_clock: trio.abc.Clock) -> None:
-    """Its body has ended before the next task enters."""
+async def test_a_partitioned_holder_loses_its_permit_to_a_waiter(autojump_clock: trio.abc.Clock) -> None:
     stays = Stays()
     async with running() as peers:
         await peers.leader()
@@ -94,8 +93,7 @@ async def test_a_holder_that_is_cut_off_makes_room(autojump_clock: trio.abc.Cloc
             leave.set()
 
 
-async def test_an_attempt_does_not_wait_and_each_holder_has_a_fence() -> None:
-    """It enters, or raises trio.WouldBlock. Each holder has its own token and fence."""
+async def test_acquire_nowait_never_waits_and_each_holder_has_its_own_fence() -> None:
     async with Cluster("a") as cluster:
         store = cluster.store
         first, second, third = (semaphore_of(store) for _ in range(3))
@@ -112,8 +110,8 @@ async def test_an_attempt_does_not_wait_and_each_holder_has_a_fence() -> None:
         assert (["key"], 0) == left_behind(cluster)
 
 
-async def test_a_task_takes_one_place() -> None:
-    """A second entry raises RuntimeError at any limit, because with a limit of one the task would wait for itself."""
+async def test_a_task_cannot_acquire_a_semaphore_twice() -> None:
+    """This raises RuntimeError whatever the limit, because with a limit of one the task would wait for itself."""
     async with Cluster("a") as cluster:
         semaphore = semaphore_of(cluster.store)
         async with semaphore:

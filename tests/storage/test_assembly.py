@@ -1,4 +1,4 @@
-"""The state that results from meta, the log and the newest snapshot, at the limits of the rules."""
+"""Edge cases of rebuilding the startup state from ``meta``, the log and the newest snapshot S, whose index is s."""
 
 from __future__ import annotations
 
@@ -66,10 +66,8 @@ def test_a_log_that_the_snapshot_contradicts_is_discarded(entries: list[tuple[in
 
 
 @pytest.mark.parametrize("newest", [None, 4])
-def test_a_snapshot_that_the_log_knows_of_must_be_there(newest: int | None) -> None:
-    """The log needs the snapshot that it names, or a newer one. An older one is enough only if the log has all
-    entries since.
-    """
+def test_a_missing_snapshot_that_the_log_refers_to_is_damage(newest: int | None) -> None:
+    """An older snapshot is enough only if the log has every entry since."""
     assert 4 == assemble(DIRECTORY, log((5, 1), (6, 1), marker=5), at(4)).snapshot.index
     for replay in (log((6, 1), marker=5), log((4, 1), marker=5), log((5, 2), marker=5)):
         with pytest.raises(CorruptionError, match="requires a snapshot at index 5"):
@@ -86,22 +84,22 @@ def test_a_snapshot_that_the_log_knows_of_must_be_there(newest: int | None) -> N
     ],
 )
 def test_term_vote_and_commit_never_go_back(known: HardState, expected: HardState) -> None:
-    """The vote is kept if the term stays. In a later term of the snapshot there is no vote yet. Entries that S covers
-    are committed.
-    """
+    """The vote is kept unless the snapshot has a later term. Entries that the snapshot covers count as committed."""
     assert expected == assemble(DIRECTORY, log((4, 2), hard_state=known), at(3, 2)).hard_state
 
 
 @pytest.mark.parametrize("field", ["cluster_id", "node_id", "incarnation"])
 def test_a_log_of_another_identity_is_damage(field: str) -> None:
-    """A log of another cluster, peer or incarnation is damage. Only the addresses may differ."""
+    """The cluster id, node id and incarnation must match ``meta``. Only the addresses may differ."""
     find_owner(DIRECTORY, dataclasses.replace(IDENTITY, address="elsewhere:1", listen="x:1"), None, log(), 9)
     with pytest.raises(CorruptionError, match="another peer's log"):
         find_owner(DIRECTORY, dataclasses.replace(IDENTITY, **{field: "another"}), None, log(), 9)
 
 
 def test_an_empty_log_without_meta_is_an_unfinished_first_start() -> None:
-    """A log without meta and with only its head is left from a failed start. With one more frame, meta was lost."""
+    """A log with only its header records is left over from a failed first start. If it has another frame, ``meta`` was
+    lost.
+    """
     assert None is find_owner(DIRECTORY, None, None, None, 0)
     assert None is find_owner(DIRECTORY, None, IDENTITY.incarnation, log(), 1)
     assert IDENTITY.incarnation == find_owner(DIRECTORY, None, None, log(), 2).incarnation

@@ -1,4 +1,4 @@
-"""Backup files: each is complete or absent, and every changed byte is found."""
+"""Backup files are either complete or absent, and any corrupted byte is detected."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def read(path: Path) -> tuple[Backup, list[bytes]]:
 
 
 def test_a_backup_round_trips(tmp_path: Path) -> None:
-    """The reader returns the description and the chunks, also without write permission for the file."""
+    """The reader returns the metadata and the chunks, even if the file is read-only."""
     path = tmp_path / "backup"
     write(path)
     path.chmod(0o400)
@@ -48,19 +48,18 @@ def test_a_backup_round_trips(tmp_path: Path) -> None:
 
 
 def test_format_1_is_readable() -> None:
-    """This version reads backups of format 1."""
     assert (BACKUP, CHUNKS) == read(GOLDEN)
 
 
 def test_written_bytes_match_format_1(tmp_path: Path) -> None:
-    """This version writes format 1, byte for byte. So no change of the format is accidental."""
+    """This guards against accidental changes to the format."""
     write(tmp_path / "backup")
     assert GOLDEN.read_bytes() == (tmp_path / "backup").read_bytes()
 
 
 @pytest.mark.portable
 def test_any_changed_byte_is_damage(tmp_path: Path) -> None:
-    """Every changed byte is found as damage, with the file and an offset at or before the byte."""
+    """The error has the file name and an offset at or before the byte."""
     data = GOLDEN.read_bytes()
     path = tmp_path / "backup"
     for place in range(len(data)):
@@ -72,8 +71,7 @@ def test_any_changed_byte_is_damage(tmp_path: Path) -> None:
             assert caught.value.offset <= place
 
 
-def test_any_other_length_is_damage(tmp_path: Path) -> None:
-    """A backup that is cut anywhere, or has additional bytes at its end, is damaged."""
+def test_a_truncated_or_extended_backup_is_damage(tmp_path: Path) -> None:
     data = GOLDEN.read_bytes()
     path = tmp_path / "backup"
     for changed in (*(data[:length] for length in range(len(data))), data + b"\0", data + data):
@@ -83,7 +81,7 @@ def test_any_other_length_is_damage(tmp_path: Path) -> None:
 
 
 def test_swapped_chunks_are_damage(tmp_path: Path) -> None:
-    """Two chunks that are swapped are found by their chained checksums, and by the digest."""
+    """The chained checksums and the digest both depend on the order of the chunks."""
     other = tmp_path / "other"
     writer = BackupWriter(OsFileSystem(), other, BACKUP)
     writer.write(CHUNKS[::-1])
@@ -146,7 +144,6 @@ def test_a_crash_keeps_the_previous_backup(tmp_path: Path) -> None:
 
 
 def test_the_path_must_be_a_file_in_an_existing_directory(tmp_path: Path) -> None:
-    """The path of a backup must be a file, in an existing directory."""
     with pytest.raises(ConfigurationError, match="is a directory; specify a file name"):
         write(tmp_path)
     with pytest.raises(StorageError, match=r"cannot open .*: No such file or directory"):
@@ -157,8 +154,8 @@ def test_the_path_must_be_a_file_in_an_existing_directory(tmp_path: Path) -> Non
         read(tmp_path)
 
 
-def test_the_description_ignores_unknown_fields_and_uses_utc() -> None:
-    """Fields of later versions are ignored. Times are stored in UTC."""
+def test_backup_metadata_ignores_unknown_fields_and_uses_utc() -> None:
+    """Later releases may add fields."""
     fields = json.loads(BACKUP.encode()) | {"weather": "fine"}
     assert BACKUP == Backup.decode(json.dumps(fields).encode())
     there = dataclasses.replace(BACKUP, created=BACKUP.created.astimezone(timezone(timedelta(hours=5))))
@@ -166,8 +163,9 @@ def test_the_description_ignores_unknown_fields_and_uses_utc() -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"[]", b"{}", b'{"cluster_id": 1}'])
-def test_an_invalid_description_is_damage(tmp_path: Path, body: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A description that is invalid is damage, even if its checksum is right."""
+def test_invalid_metadata_with_a_valid_checksum_is_damage(
+    tmp_path: Path, body: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(Backup, "encode", lambda _: body)
     write(tmp_path / "backup")
     with pytest.raises(CorruptionError, match="its metadata is invalid"):

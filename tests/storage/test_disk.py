@@ -77,16 +77,15 @@ def segments(disk: SimulatedDisk) -> list[Path]:
 # -- ownership ---------------------------------------------------------------------------------------------------------
 
 
-def test_directory_has_one_owner(disk: SimulatedDisk) -> None:
-    """A second opening fails and names the directory, until the first storage is closed."""
+def test_a_directory_cannot_be_opened_twice(disk: SimulatedDisk) -> None:
+    """Until the first storage is closed, a second one fails with an error that names the directory."""
     with open_disk(disk), pytest.raises(DataDirInUseError, match=re.escape(str(DIRECTORY))):
         open_disk(disk)
     with open_disk(disk) as storage:
         assert storage.identity == IDENTITY
 
 
-def test_failed_opening_gives_the_lock_back(disk: SimulatedDisk) -> None:
-    """A failed opening releases the lock, so that it can be repeated."""
+def test_a_failed_open_releases_the_lock(disk: SimulatedDisk) -> None:
     disk.fail(errno.EIO, "pread", "meta")
     with pytest.raises(StorageError, match="Input/output"):
         open_disk(disk)
@@ -104,7 +103,6 @@ def test_read_only_directory_fails_at_the_start(disk: SimulatedDisk, part: str) 
 
 
 def test_log_of_another_peer_is_refused(disk: SimulatedDisk) -> None:
-    """A directory with the log of another peer is damaged."""
     other = SimulatedDisk(Random(0))
     with open_disk(other) as storage:
         storage.initialize(Identity("cluster", "b", "other", "x:1", "x:1"), ORIGIN)
@@ -136,8 +134,8 @@ def test_missing_meta_is_written_again(disk: SimulatedDisk) -> None:
 # -- initialize --------------------------------------------------------------------------------------------------------
 
 
-def test_crash_at_any_point_of_the_first_start() -> None:
-    """After a crash in any call, the storage is empty and can be initialized, or it is complete."""
+def test_a_crash_during_the_first_start_leaves_the_storage_empty_or_complete() -> None:
+    """The crash is moved to each successive I/O call."""
     number = 0
     while True:
         number += 1
@@ -159,8 +157,8 @@ def test_crash_at_any_point_of_the_first_start() -> None:
     assert number > 20
 
 
-def test_no_room_for_the_first_start(empty: SimulatedDisk) -> None:
-    """If the disk is full in any call, the same call can be repeated."""
+def test_initialization_can_be_retried_after_a_full_disk(empty: SimulatedDisk) -> None:
+    """The disk fills up at each successive write."""
     failures = 0
     with open_disk(empty) as storage:
         while storage.identity is None:
@@ -179,10 +177,8 @@ def test_no_room_for_the_first_start(empty: SimulatedDisk) -> None:
         assert held(storage) == [(1, 1), (2, 1)]
 
 
-def test_crash_at_any_point_of_joining() -> None:
-    """After a crash anywhere between drawing the incarnation and joining with a snapshot, the incarnation is
-    the same.
-    """
+def test_a_crash_at_any_point_of_joining_preserves_the_incarnation() -> None:
+    """This covers every I/O call from generating the incarnation to initializing the storage from a snapshot."""
     number, told = 0, 0
     while True:
         number += 1
@@ -218,9 +214,9 @@ def test_crash_at_any_point_of_joining() -> None:
     assert told > 20
 
 
-def test_crash_at_any_point_of_starting_at_another_snapshot() -> None:
-    """A peer that crashed before it was a member may begin at another snapshot. Nothing of the first log is
-    left then.
+def test_a_crash_while_reinitializing_from_another_snapshot_leaves_a_valid_storage() -> None:
+    """A peer that crashed before it became a member may start from a different snapshot. Nothing of its first log
+    remains.
     """
     number = 0
     while start_at_another_snapshot(SimulatedDisk(Random(number)), operation="*", after=number):
@@ -263,8 +259,8 @@ def start_at_another_snapshot(disk: SimulatedDisk, operation: str, after: int) -
     return cut
 
 
-def test_crash_at_any_point_of_a_move(disk: SimulatedDisk) -> None:
-    """After a crash in any call, the peer has the old or the new address, and all its entries."""
+def test_a_crash_during_an_address_change_leaves_the_old_or_the_new_address(disk: SimulatedDisk) -> None:
+    """No entries are lost."""
     number = 0
     found: set[str] = set()
     while True:
@@ -286,8 +282,7 @@ def test_crash_at_any_point_of_a_move(disk: SimulatedDisk) -> None:
     assert {"10.0.0.1:7001", "moved:1"} == found
 
 
-def test_no_room_for_a_move(disk: SimulatedDisk) -> None:
-    """If the disk is full, the addresses stay, and the same call can be repeated."""
+def test_an_address_change_on_a_full_disk_has_no_effect_and_can_be_retried(disk: SimulatedDisk) -> None:
     with open_disk(disk) as storage:
         disk.fail(errno.ENOSPC, "pwrite", "meta*")
         with pytest.raises(StorageFullError):
@@ -301,8 +296,8 @@ def test_no_room_for_a_move(disk: SimulatedDisk) -> None:
         assert ("moved:1", "moved:2") == (storage.identity.address, storage.identity.listen)
 
 
-def test_nothing_of_a_failed_move_is_left(disk: SimulatedDisk) -> None:
-    """The rest of a longer line of a failed attempt is not left after a shorter line."""
+def test_a_failed_address_change_leaves_no_stale_bytes_in_meta(disk: SimulatedDisk) -> None:
+    """The failed attempt writes a longer line than the successful one that follows."""
     with open_disk(disk) as storage:
         disk.fail(errno.ENOSPC, "rename", "meta")
         with pytest.raises(StorageFullError):
@@ -313,8 +308,8 @@ def test_nothing_of_a_failed_move_is_left(disk: SimulatedDisk) -> None:
         assert storage.identity == dataclasses.replace(IDENTITY, address="m:1", listen="m:2")
 
 
-def test_an_incarnation_beside_meta_is_forgotten(disk: SimulatedDisk) -> None:
-    """A crash after writing ``meta`` leaves both files. Then ``meta`` counts, and the other one is deleted."""
+def test_a_leftover_incarnation_file_is_deleted_if_meta_exists(disk: SimulatedDisk) -> None:
+    """A crash just after ``meta`` is written leaves both files, and ``meta`` takes precedence."""
     write_incarnation(disk, DIRECTORY, IDENTITY.incarnation)
     with open_disk(disk) as storage:
         assert storage.identity == IDENTITY
@@ -322,8 +317,7 @@ def test_an_incarnation_beside_meta_is_forgotten(disk: SimulatedDisk) -> None:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_snapshot_of_an_attempt_to_begin_is_forgotten(seed: int) -> None:
-    """The snapshot of a failed initialization is deleted before another one that begins without a snapshot."""
+def test_initializing_without_a_snapshot_deletes_one_left_by_a_failed_attempt(seed: int) -> None:
     disk = SimulatedDisk(Random(seed))
     with open_disk(disk) as storage:
         cover(storage, at(9))
@@ -339,18 +333,15 @@ def test_snapshot_of_an_attempt_to_begin_is_forgotten(seed: int) -> None:
 
 
 @pytest.mark.parametrize("name", ["meta.tmp", "incarnation.tmp", "wal/segment-1.tmp", "snapshots/x.snap.1.tmp"])
-def test_nothing_unfinished_outlives_a_start(disk: SimulatedDisk, name: str) -> None:
-    """Each start deletes unfinished files in all directories."""
+def test_startup_deletes_temporary_files_in_all_directories(disk: SimulatedDisk, name: str) -> None:
     before = set(disk.files())
     disk.put(DIRECTORY / name, b"half of it")
     with open_disk(disk):
         assert before == set(disk.files())
 
 
-def test_the_lock_is_held_to_the_end(tmp_path: Path) -> None:
-    """The lock is released after all other files are closed. An opening that fails to get the lock leaves no descriptor
-    open.
-    """
+def test_the_lock_is_released_after_all_other_files_are_closed(tmp_path: Path) -> None:
+    """An open that fails to get the lock does not leak a descriptor."""
     closed: list[str] = []
 
     class Watched(OsFileSystem):
@@ -380,8 +371,8 @@ def test_the_lock_is_held_to_the_end(tmp_path: Path) -> None:
 # -- snapshot and log --------------------------------------------------------------------------------------------------
 
 
-def test_segments_go_only_when_they_are_covered(disk: SimulatedDisk) -> None:
-    """Segments are deleted only if a durable snapshot covers them, and the last one never."""
+def test_segments_are_deleted_only_if_a_durable_snapshot_covers_them(disk: SimulatedDisk) -> None:
+    """The last segment is never deleted."""
     with open_disk(disk) as storage:
         count = len(segments(disk))
         assert count > 3
@@ -403,9 +394,7 @@ def test_segments_go_only_when_they_are_covered(disk: SimulatedDisk) -> None:
 
 
 def test_gap_between_snapshot_and_log_is_damage(disk: SimulatedDisk) -> None:
-    """If the snapshot is missing up to which the log was deleted, the directory is damaged (canonical/raft#199,
-    hashicorp/raft#85).
-    """
+    """The log was compacted up to a snapshot that has since been lost (canonical/raft#199, hashicorp/raft#85)."""
     with open_disk(disk) as storage:
         cover(storage, at(2))
         cover(storage, at(5))
@@ -415,8 +404,8 @@ def test_gap_between_snapshot_and_log_is_damage(disk: SimulatedDisk) -> None:
         open_disk(disk)
 
 
-def test_snapshot_that_the_log_rests_on_must_be_there(disk: SimulatedDisk) -> None:
-    """The snapshot is needed even if the log has no entries that would show the gap."""
+def test_losing_the_snapshot_that_replaced_the_log_is_damage(disk: SimulatedDisk) -> None:
+    """This is detected even if the log has no entries that would reveal the gap."""
     with open_disk(disk) as storage:
         cover(storage, at(9, 2))
         storage.write([Write(snapshot=at(9, 2))])
@@ -427,13 +416,9 @@ def test_snapshot_that_the_log_rests_on_must_be_there(disk: SimulatedDisk) -> No
 
 @pytest.mark.parametrize("late", [False, True])
 @pytest.mark.parametrize("older", [False, True])
-def test_snapshot_of_a_log_that_was_released_to_its_end_must_be_there(
-    disk: SimulatedDisk, late: bool, older: bool
-) -> None:
-    """The snapshot is needed even if the only segment has no entries, whether it was begun before or after the
-    snapshot.
-
-    Otherwise the peer would lose the entries that it has acknowledged, and start like a new one.
+def test_losing_the_snapshot_of_a_fully_compacted_log_is_damage(disk: SimulatedDisk, late: bool, older: bool) -> None:
+    """This holds whether the only segment, which has no entries, was created before or after the snapshot. Otherwise,
+    the peer would start like a new one and lose entries that it has acknowledged.
     """
     with open_disk(disk) as storage:
         if older:
@@ -457,9 +442,9 @@ def test_snapshot_of_a_log_that_was_released_to_its_end_must_be_there(
 
 
 @pytest.mark.parametrize("torn", [False, True])
-def test_a_segment_without_a_frame_rests_on_the_one_before(disk: SimulatedDisk, torn: bool) -> None:
-    """If the first frame of the last segment is missing, the identity, term and vote are read from the segment before.
-    The frame may be missing because the disk was full, or because it was torn.
+def test_the_previous_segment_is_kept_while_the_last_one_has_no_frame(disk: SimulatedDisk, torn: bool) -> None:
+    """The identity, term and vote have to be read from the previous segment. The frame may be missing because the disk
+    was full, or because it was torn.
     """
     with open_disk(disk) as storage:
         cover(storage, at(6))
@@ -484,10 +469,9 @@ def test_a_segment_without_a_frame_rests_on_the_one_before(disk: SimulatedDisk, 
         assert ([(7, 1)], HardState(1, "a", 6)) == (held(storage), storage.image.hard_state)
 
 
-def test_log_that_begins_behind_the_snapshot_must_follow_it(disk: SimulatedDisk) -> None:
-    """If entry s was deleted, and entry s + 1 is older than S, it follows another entry s, so the log is dropped.
-
-    This happens if the log was released before the received snapshot replaced it.
+def test_a_log_whose_first_entry_has_an_older_term_than_the_snapshot_is_dropped(disk: SimulatedDisk) -> None:
+    """That entry comes directly after the snapshot's index, so it must belong to a conflicting history. This happens if
+    the log was compacted before a received snapshot replaced it.
     """
     with open_disk(disk) as storage:
         cover(storage, at(4, 3))
@@ -502,7 +486,7 @@ def test_log_that_begins_behind_the_snapshot_must_follow_it(disk: SimulatedDisk)
 
 
 def test_damaged_snapshot_is_detected_at_the_start_or_when_it_is_read(disk: SimulatedDisk) -> None:
-    """A damaged head of a snapshot is found at the start. A damaged chunk is found when it is read."""
+    """A damaged header is detected at startup, and a damaged chunk when it is read."""
     with open_disk(disk) as storage:
         cover(storage, at(4))
     ((path, whole),) = ((path, data) for path, data in disk.files().items() if path.suffix == ".snap")
@@ -518,8 +502,7 @@ def test_damaged_snapshot_is_detected_at_the_start_or_when_it_is_read(disk: Simu
         open_disk(disk)
 
 
-def test_no_room_at_the_start(disk: SimulatedDisk) -> None:
-    """If the disk is full during a start, nothing is lost, and the next start succeeds."""
+def test_a_full_disk_at_startup_loses_nothing_and_the_next_start_succeeds(disk: SimulatedDisk) -> None:
     with open_disk(disk) as storage:
         cover(storage, at(9, 2))
     disk.fail(errno.ENOSPC, "create", "segment-*")
@@ -535,7 +518,7 @@ def test_no_room_at_the_start(disk: SimulatedDisk) -> None:
 
 
 def test_no_thread_outlives_close(tmp_path: Path) -> None:
-    """The thread that prepares segments ends with the storage."""
+    """Closing the storage stops the thread that preallocates segments."""
     before = threading.enumerate()  # the thread of an earlier test may be ending
     with contextlib.closing(DiskStorage(tmp_path, segment_bytes=4096)) as storage:
         storage.initialize(IDENTITY, ORIGIN)
@@ -544,8 +527,8 @@ def test_no_thread_outlives_close(tmp_path: Path) -> None:
     assert not [path for path in (tmp_path / "wal").iterdir() if path.suffix == ".tmp"]
 
 
-def test_failed_sync_ends_the_writes(empty: SimulatedDisk) -> None:
-    """After a failed sync, every write fails at once. ``close`` still works, and the next start reads the log."""
+def test_writes_fail_after_a_failed_sync(empty: SimulatedDisk) -> None:
+    """``close`` still works, and the log is readable after a restart."""
     with open_disk(empty) as storage:
         storage.initialize(IDENTITY, ORIGIN)
         append(storage, 1, 1)

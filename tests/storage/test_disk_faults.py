@@ -1,7 +1,7 @@
-"""Each call of a scripted peer to its disk crashes or fails, one after the other. No acknowledged write is lost.
+"""A crash or an error is injected at each I/O call of a scripted peer in turn. No acknowledged write is lost.
 
-The script has every kind of call: the first start, writes, new segments, snapshots taken and received, releases,
-restarts and a move. The long tier uses more seeds and every combination.
+The script covers the first start, writes, new segments, local and received snapshots, compaction, restarts and an
+address change. The long tier uses more seeds and every combination.
 """
 
 from __future__ import annotations
@@ -19,14 +19,13 @@ from replikv.errors import CorruptionError
 from replikv.testing.simulated_disk import SimulatedDisk
 
 
-def test_the_script_has_every_call() -> None:
-    """The script uses every call of the file system. Otherwise the tests below would miss one."""
+def test_the_script_uses_every_mutating_file_system_call() -> None:
+    """Otherwise, the tests below would miss one."""
     assert CHANGES <= set(CALLS)
     assert len(CALLS) > 200
 
 
 def test_a_start_finds_the_expected_state_after_each_step() -> None:
-    """After each step, a start finds the expected state: after a close, after a kill, and after a power cut."""
     for done in range(len(SCRIPT) + 1):
         disk = SimulatedDisk(Random(0))
         run = Run(disk, SCRIPT[:done])
@@ -67,10 +66,10 @@ def test_a_disk_that_ignores_a_kind_of_sync_is_noticed(sync: str) -> None:
 @pytest.mark.parametrize("error", [errno.EIO, errno.ENOSPC])
 @pytest.mark.parametrize("stride", [9, slow(1)])
 def test_a_call_that_fails_loses_nothing_that_was_acknowledged(error: int, stride: int) -> None:
-    """If any call fails, once or from then on, the peer goes on or ends with an error. After a restart its state is
-    right.
+    """If any call fails, once or permanently, the peer either continues or stops with an error. Its state is correct
+    after a restart.
 
-    A failed sync is never repeated ("fsyncgate"). A full disk does not block the log forever (arcadedb#5345).
+    A failed sync is never retried ("fsyncgate"). A full disk does not block the log forever (arcadedb#5345).
     """
     outcomes = set()
     for number in range(0, len(CALLS), stride):
@@ -89,8 +88,8 @@ def test_no_combination_of_failures_loses_an_acknowledged_write(error: int, stri
         fail_and_go_on(error, number, times, power=power, seed=error)
 
 
-def test_a_disk_that_gets_full_anywhere_goes_on_when_there_is_room() -> None:
-    """The disk gets full at any sector. Only durable writes are acknowledged, and no restart is needed afterwards."""
+def test_writes_resume_after_the_disk_fills_up_at_any_sector() -> None:
+    """Only durable writes are acknowledged, and no restart is needed once there is space."""
     disk = SimulatedDisk(Random(0))
     Run(disk).go()
     highest = max(sum(map(len, disk.files().values())), 12_000)

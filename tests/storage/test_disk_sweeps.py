@@ -1,10 +1,10 @@
-"""A data directory is cut at each byte, and each byte gets a flipped bit. A start finds the synced state, or reports
-damage.
+"""Each file of a data directory is truncated at every byte, and has a bit flipped in every byte. Startup either finds
+the synced state or reports damage.
 
-The rule is that of ``storage/frames.py``. The directory is that of a peer that has done everything (``scripted_peer``):
-it has a log of several segments, two snapshots, and frames of several sectors. By default, a damaged segment is only
-scanned, as each start does first. One test flips all eight bits, also uses a larger directory, and starts a peer each
-time.
+The rules are in ``storage/frames.py``. The directory comes from a peer that has run every kind of operation
+(``scripted_peer``), so it has several log segments, two snapshots, and frames that span several sectors. By default, a
+damaged segment is only scanned, which is the first step of startup. One test flips all eight bits, also uses a larger
+directory, and starts a peer each time.
 """
 
 from __future__ import annotations
@@ -58,31 +58,26 @@ def test_the_swept_directory_covers_every_case() -> None:
 
 @pytest.mark.parametrize("stride", [23, slow(1)])
 def test_a_bit_flipped_in_any_byte_is_detected(stride: int) -> None:
-    """A flipped bit in any byte is found, with file and offset. It is never taken for the torn end of the log
-    (pebble#453).
-    """
+    """The error has the file and offset. The damage is never mistaken for a torn tail of the log (pebble#453)."""
     sweep_flips(FILES, EXPECTED, stride=stride)
 
 
 @pytest.mark.parametrize("stride", [23, slow(1)])
-def test_a_file_cut_at_any_byte_is_detected(stride: int) -> None:
-    """Segments and snapshots have their full length before they are used. So a shorter file is damage."""
+def test_a_file_truncated_at_any_byte_is_detected(stride: int) -> None:
+    """Segments and snapshots have their full length before they are used, so a shorter file is damaged."""
     sweep_cuts(FILES, EXPECTED, stride=stride)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("script", "stride"), [(SCRIPT, 211), (LARGER, 997), long(SCRIPT, 1), long(LARGER, 13)])
-def test_any_bit_flipped_and_any_cut_is_detected(script: Sequence[Step], stride: int) -> None:
-    """A full startup detects the damage too, in any of the eight bits of a byte."""
+def test_a_full_startup_detects_any_flipped_bit_and_any_truncation(script: Sequence[Step], stride: int) -> None:
     files, expected = directory_of(script)
     sweep_flips(files, expected, range(8), start, stride=stride)
     sweep_cuts(files, expected, start, stride=stride)
 
 
-def test_any_sectors_of_the_last_frame_missing_are_torn() -> None:
-    """Any subset of missing sectors in the last frame is torn. Earlier frames are intact, and the next start can
-    append.
-    """
+def test_missing_sectors_in_the_last_frame_are_a_torn_write() -> None:
+    """This holds for any subset of its sectors. Earlier frames are intact, and the peer can append after a restart."""
     path = SEGMENTS[-1]
     log = scan_log(SimulatedDisk(Random(0), files=FILES), DIRECTORY / "wal")
     sectors = range(log.offset - len(log.last_frame), log.offset, SECTOR_BYTES)
@@ -105,8 +100,8 @@ def test_any_sectors_of_the_last_frame_missing_are_torn() -> None:
             assert EXPECTED == recover(disk)
 
 
-def test_any_sectors_of_an_earlier_frame_missing_are_damage() -> None:
-    """Any subset of missing sectors is damage if another frame follows, also in another segment."""
+def test_missing_sectors_in_an_earlier_frame_are_damage() -> None:
+    """This holds for any subset of its sectors, even if the next frame is in another segment."""
     tried = 0
     for path in SEGMENTS:
         data = FILES[path]
@@ -127,10 +122,8 @@ def test_any_sectors_of_an_earlier_frame_missing_are_damage() -> None:
     assert tried >= 10
 
 
-def test_a_missing_file_is_detected() -> None:
-    """A missing file is found, or nothing is lost: an older snapshot is enough if the log is longer. Only a missing
-    last segment cannot be found.
-    """
+def test_a_missing_file_is_detected_or_harmless_except_for_the_last_segment() -> None:
+    """For example, an older snapshot is enough if the log reaches back to it."""
     told = set()
     for path in FILES:
         files = {name: data for name, data in FILES.items() if name != path}
@@ -146,7 +139,7 @@ def test_a_missing_file_is_detected() -> None:
 
 
 def test_verify_finds_damage_in_every_file() -> None:
-    """``verify`` finds a flipped bit in every part of every file, also in an older snapshot."""
+    """This includes an older snapshot, which does not prevent the peer from starting."""
     for path, data in FILES.items():
         for position in range(0, len(data), 61):
             changed = bytearray(data)

@@ -40,10 +40,8 @@ def test_a_full_disk_has_its_own_error() -> None:
 
 
 @pytest.mark.posix("lowers RLIMIT_FSIZE")
-def test_a_limit_on_the_size_of_files_is_named(tmp_path: Path) -> None:
-    """The limit of the process (RLIMIT_FSIZE) or of the file system has its own message, because the disk is neither
-    full nor broken.
-    """
+def test_exceeding_the_file_size_limit_has_its_own_error_message(tmp_path: Path) -> None:
+    """The limit is set by the process (RLIMIT_FSIZE) or the file system, so the disk is neither full nor broken."""
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     file = FILESYSTEM.open(tmp_path / "file", create=True)
     resource.setrlimit(resource.RLIMIT_FSIZE, (1000, limits[1]))
@@ -56,8 +54,8 @@ def test_a_limit_on_the_size_of_files_is_named(tmp_path: Path) -> None:
     assert not isinstance(caught.value, StorageFullError)
 
 
-def test_errors_name_the_file_and_the_attempt(tmp_path: Path) -> None:
-    """Every OSError becomes a StorageError with the file and the operation, and is its cause."""
+def test_errors_name_the_file_and_the_operation(tmp_path: Path) -> None:
+    """Every OSError is wrapped in a StorageError, and chained as its cause."""
     missing = tmp_path / "missing"
     plain = tmp_path / "plain"
     plain.write_bytes(b"")
@@ -84,8 +82,7 @@ def test_errors_name_the_file_and_the_attempt(tmp_path: Path) -> None:
         assert isinstance(caught.value.__cause__, OSError)
 
 
-def test_missing_parents_are_made(tmp_path: Path) -> None:
-    """Missing parents are created. An existing directory stays as it is."""
+def test_make_directory_creates_missing_parents_and_is_idempotent(tmp_path: Path) -> None:
     deep = tmp_path / "a" / "b" / "c"
     FILESYSTEM.make_directory(deep)
     FILESYSTEM.make_directory(deep)
@@ -103,7 +100,6 @@ def test_lock_is_held_until_the_file_is_closed(tmp_path: Path) -> None:
 
 @pytest.mark.posix("deletes an open file")
 def test_unlinked_file_stays_readable(tmp_path: Path) -> None:
-    """A deleted file can still be read where it is open."""
     path = tmp_path / "file"
     path.write_bytes(b"still here")
     file = FILESYSTEM.open(path)
@@ -112,8 +108,7 @@ def test_unlinked_file_stays_readable(tmp_path: Path) -> None:
     file.close()
 
 
-def test_temporaries_are_removed(tmp_path: Path) -> None:
-    """Only temporary files are deleted."""
+def test_remove_temporaries_deletes_only_temporary_files(tmp_path: Path) -> None:
     for name in ("a.tmp", "b.wal", "tmp"):
         (tmp_path / name).write_bytes(b"")
     remove_temporaries(FILESYSTEM, tmp_path)

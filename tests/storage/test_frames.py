@@ -1,4 +1,4 @@
-"""Frames of the write-ahead log: their layout, and the decision on an invalid one."""
+"""Write-ahead log frames: their layout, and whether an invalid frame counts as torn or damaged."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ LENGTHS = [
 
 @pytest.mark.parametrize("length", LENGTHS)
 @pytest.mark.parametrize("fill", [b"\0", b"\x5a", b"\xa5", bytes(range(251))])
-def test_frame_comes_back(length: int, fill: bytes) -> None:
-    """A frame of any payload fills whole sectors, each with its mark, and decodes to the same payload."""
+def test_a_frame_round_trips(length: int, fill: bytes) -> None:
+    """With any payload, a frame fills whole sectors, and each sector starts with a marker."""
     payload = (fill * (length // len(fill) + 1))[:length]
     frame, checksum = encode_frame((payload[:7], payload[7:]), 9, 0xDEADBEEF)
     assert frame_bytes(length) == len(frame)
@@ -39,8 +39,8 @@ def test_frame_comes_back(length: int, fill: bytes) -> None:
     assert found == (payload, checksum, len(data))
 
 
-def test_frame_has_as_few_sectors_as_its_marks_allow() -> None:
-    """A sector has room for 511 bytes beside its mark. In the first one, the header takes some of them."""
+def test_a_frame_uses_as_few_sectors_as_possible() -> None:
+    """A sector holds 511 bytes besides its marker. In the first sector, the header takes some of them."""
     assert [frame_bytes(length) // SECTOR_BYTES for length in (0, ONE_SECTOR, ONE_SECTOR + 1, ONE_SECTOR + 511)] == [
         1,
         1,
@@ -58,9 +58,7 @@ def test_a_frame_from_another_position_is_invalid(sequence: int, previous: int) 
 
 
 def test_any_changed_bit_makes_a_frame_invalid() -> None:
-    """A changed bit anywhere makes the frame invalid: in the header, the payload, the marks, the replaced bytes or the
-    padding.
-    """
+    """This covers the header, the payload, the markers, the displaced bytes and the padding."""
     frame, _ = encode_frame((b"x" * 700,), 1, 0)
     data = bytes(frame)
     for position in range(len(data)):
@@ -81,10 +79,8 @@ def test_any_changed_bit_of_the_last_frame_is_damage() -> None:
 @pytest.mark.portable
 @given(payload=st.binary(max_size=3000), written=st.sets(st.integers(0, 6)))
 @settings(max_examples=200)
-def test_any_missing_sectors_are_torn(payload: bytes, written: set[int]) -> None:
-    """Any subset of the sectors of the last frame may be written: none is a clean end, some are torn, all are a valid
-    frame.
-    """
+def test_a_last_frame_with_missing_sectors_is_torn(payload: bytes, written: set[int]) -> None:
+    """If none of its sectors were written, the log ends cleanly. If all were, the frame is valid."""
     frame, _ = encode_frame((payload,), 1, 0)
     sectors = range(len(frame) // SECTOR_BYTES)
     kept = [number for number in sectors if number in written]
@@ -99,11 +95,10 @@ def test_any_missing_sectors_are_torn(payload: bytes, written: set[int]) -> None
         assert classify_tail(bytes(data), 0, 1, 0) is (Tail.TORN if kept else Tail.CLEAN)
 
 
-def test_frame_begun_behind_a_bad_one_proves_damage() -> None:
-    """Frame n + 1 is begun only after frame n is synced. So one sector of it proves damage, even if frame n lacks a
-    sector.
+def test_an_invalid_frame_followed_by_another_frame_is_damage() -> None:
+    """Frame n + 1 is written only after frame n is synced, so one sector of it proves that frame n was not torn.
 
-    Elsewhere, damage in the middle was taken for the torn end, and dropped silently (pebble#453).
+    In Pebble, damage in the middle of the log was mistaken for a torn tail and silently dropped (pebble#453).
     """
     first, checksum = encode_frame((b"x" * 1200,), 1, 0)
     second, _ = encode_frame((b"y" * 1200,), 2, checksum)
@@ -112,10 +107,8 @@ def test_frame_begun_behind_a_bad_one_proves_damage() -> None:
     assert classify_tail(bytes(first + second[:SECTOR_BYTES]) + ROOM, 0, 1, 0) is Tail.DAMAGED
 
 
-def test_bytes_behind_the_frame_prove_damage() -> None:
-    """No version writes bytes after the last frame, so they prove damage, even if sectors of the frame are
-    missing.
-    """
+def test_an_incomplete_frame_followed_by_nonzero_bytes_is_damage() -> None:
+    """No release writes anything after the last frame."""
     frame, _ = encode_frame((b"x" * 1200,), 1, 0)
     for missing in (1, 2):
         frame[missing * SECTOR_BYTES : (missing + 1) * SECTOR_BYTES] = bytes(SECTOR_BYTES)
@@ -124,8 +117,7 @@ def test_bytes_behind_the_frame_prove_damage() -> None:
     assert classify_tail(bytes(SECTOR_BYTES) + b"\x01" + ROOM, 0, 1, 0) is Tail.DAMAGED
 
 
-def test_length_beyond_the_file_is_damage() -> None:
-    """A length beyond the end of the file is damage if the header is valid otherwise."""
+def test_a_valid_header_with_a_length_beyond_the_end_of_the_file_is_damage() -> None:
     frame, _ = encode_frame((b"x" * 5000,), 1, 0)
     data = bytes(frame[: 2 * SECTOR_BYTES])
     assert decode_frame(data, 0, 1, 0) is None

@@ -33,7 +33,7 @@ def write_format_1(directory: Path) -> None:
 
 
 def test_format_1_is_readable(tmp_path: Path) -> None:
-    """Identity, snapshot, entries and hard state of the golden directory."""
+    """Checks the identity, snapshot, entries and hard state of the golden directory."""
     directory = tmp_path / "copy"
     shutil.copytree(FORMAT_1, directory)
     with contextlib.closing(DiskStorage(directory, segment_bytes=4096)) as storage:
@@ -45,8 +45,8 @@ def test_format_1_is_readable(tmp_path: Path) -> None:
             assert list(chunks) == [b"first chunk", b"second chunk"]
 
 
-def test_format_1_is_what_is_written(tmp_path: Path) -> None:
-    """This version writes format 1, byte for byte. So no change of the format is accidental."""
+def test_written_bytes_match_format_1(tmp_path: Path) -> None:
+    """This guards against accidental changes to the format."""
     write_format_1(tmp_path)
     expected = {path.relative_to(FORMAT_1): path.read_bytes() for path in FORMAT_1.rglob("*") if path.is_file()}
     written = {path.relative_to(tmp_path): path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}

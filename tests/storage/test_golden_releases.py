@@ -165,7 +165,7 @@ def test_the_control_address_file_and_handshake_are_unchanged(files):
 
 
 @with_additions
-async def test_typed_fields_keep_their_text(files):
+async def test_typed_fields_keep_their_text_encoding(files):
     restore(files / "records.backup", files / "new", "e")
     async with Cluster("e", data_dir=files / "new") as cluster:
         typed = cluster.store.typed("typed/", golden_release.Texts)
@@ -175,7 +175,7 @@ async def test_typed_fields_keep_their_text(files):
 
 
 @with_additions
-async def test_a_consumer_lines_up_behind_a_stored_one_and_overtakes_it(autojump_clock, files):
+async def test_a_queue_consumer_waits_behind_a_restored_unresponsive_one_and_overtakes_it(autojump_clock, files):
     async with Cluster("e", backup=files / "pending-restore") as cluster, trio.open_nursery() as nursery:
         store, line = cluster.store, "queues/mails/waiting/"
         queue = Queue(store, "mails")
@@ -204,7 +204,7 @@ async def test_a_pending_restore_can_be_cancelled(autojump_clock, files):
 
 
 @with_additions
-def test_a_running_worker_understands_the_files_of_another(files):
+def test_a_worker_reads_the_removal_note_and_notices_of_another_release(files):
     host = files / "host"
     note = RemovalNote(host)
     shutil.copytree(files / "removed-host", host)
@@ -286,7 +286,7 @@ async def test_a_standby_key_keeps_the_failure_of_a_permanent_task(files):
 
 
 @since_0_7
-async def test_drains_keep_their_addresses_unlisted(files):
+async def test_drained_service_addresses_stay_unlisted_after_a_restore(files):
     restore(files / "drains.backup", files / "new", "e")
     async with Cluster("e", data_dir=files / "new") as cluster:
         store = cluster.store

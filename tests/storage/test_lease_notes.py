@@ -1,4 +1,4 @@
-"""``DIR/leases``: the leases of a killed process, for the next process of the same directory only."""
+"""The ``DIR/leases`` file passes a killed process's leases on to the next process in the same directory only."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ def directory(tmp_path: Path) -> Path:
 
 
 def test_the_next_process_reads_the_noted_leases(directory: Path) -> None:
-    """The next process reads the notes, except those whose places were used again. It keeps them until the leases are
-    gone, and adds its own.
+    """A discarded lease disappears when its slot is reused. The next process keeps the inherited notes until it
+    discards them, and adds its own.
     """
     notes = LeaseNotes(directory, "one")
     assert () == notes.previous
@@ -68,9 +68,7 @@ def test_an_erased_lease_is_hidden_from_the_next_process_or_else_an_error_is_rai
 
 
 def test_notes_in_a_copied_directory_are_ignored(directory: Path, tmp_path: Path) -> None:
-    """Notes in a copy of the directory are ignored, because the process that wrote them may live. So are notes in a
-    directory that was cleared and used again.
-    """
+    """The process that wrote them may still be alive. Notes are also ignored if the directory was reinitialized."""
     LeaseNotes(directory, "one").add(5, ())
     copy = tmp_path / "copy"
     shutil.copytree(directory, copy)
@@ -81,8 +79,8 @@ def test_notes_in_a_copied_directory_are_ignored(directory: Path, tmp_path: Path
 
 
 def test_unrevoked_leases_stay_noted_at_shutdown(directory: Path) -> None:
-    """Leases of blocks that have ended stay noted, because no code relies on them. Leases of running blocks are
-    dropped, because they may go on in the same process.
+    """Leases whose ``async with`` blocks have exited stay in the file, because no code relies on them. Those of blocks
+    that are still running are dropped, because the process may keep running without the peer.
     """
     notes = LeaseNotes(directory, "one")
     for lease in (5, 6):
@@ -97,7 +95,7 @@ def test_unrevoked_leases_stay_noted_at_shutdown(directory: Path) -> None:
 
 
 def test_leases_that_have_expired_do_not_pile_up(directory: Path) -> None:
-    """Notes of expired leases are deleted when there are many. No call reports their end."""
+    """No call reports that a lease has expired, so such notes are pruned once there are many of them."""
     notes = LeaseNotes(directory, "one")
     for lease in range(1, 10 * PRUNE_THRESHOLD):
         notes.add(lease, {5, lease})
@@ -106,8 +104,8 @@ def test_leases_that_have_expired_do_not_pile_up(directory: Path) -> None:
     assert len(previous) <= 2 * PRUNE_THRESHOLD
 
 
-def test_damaged_or_missing_notes_are_ignored(directory: Path) -> None:
-    """If the file is damaged or the directory is missing, there are no notes, and the leases expire by themselves."""
+def test_a_partial_record_or_a_missing_directory_is_not_an_error(directory: Path) -> None:
+    """Any lease that goes unrecorded simply expires."""
     notes = LeaseNotes(directory, "one")
     notes.add(5, ())
     with (directory / NAME).open("ab") as file:
@@ -186,7 +184,7 @@ def test_every_held_lease_is_in_a_file_of_bounded_size(directory):
                 notes.discard(ended)
 
 
-async def test_only_the_leases_of_blocks_are_recorded(tmp_path):
+async def test_only_leases_held_by_context_managers_are_recorded(tmp_path):
     async with Cluster("a", data_dir=tmp_path) as cluster:
         await cluster.store.put("session", True, ttl_s=60)
         await cluster.store.grant_lease(60)

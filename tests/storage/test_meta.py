@@ -16,16 +16,16 @@ from replikv.storage.meta import read_incarnation, read_meta, remove_incarnation
 IDENTITY = Identity("cluster", "ä", "incarnation", "10.0.0.1:7001", "0.0.0.0:7001")
 
 
-def test_identity_comes_back(tmp_path: Path) -> None:
-    """The identity that was written is read. Without one, the result is None."""
+def test_an_identity_round_trips(tmp_path: Path) -> None:
+    """``read_meta`` returns None if the file does not exist."""
     assert read_meta(OsFileSystem(), tmp_path) is None
     write_meta(OsFileSystem(), tmp_path, IDENTITY)
     assert IDENTITY == read_meta(OsFileSystem(), tmp_path)
     assert [path.name for path in tmp_path.iterdir()] == ["meta"]
 
 
-def test_any_byte_changed_is_damage(tmp_path: Path) -> None:
-    """Any changed byte is damage. A peer that started with another identity could vote twice."""
+def test_any_changed_byte_in_meta_is_damage(tmp_path: Path) -> None:
+    """A peer that started with a different identity could vote twice."""
     write_meta(OsFileSystem(), tmp_path, IDENTITY)
     path = tmp_path / "meta"
     whole = path.read_bytes()
@@ -38,22 +38,21 @@ def test_any_byte_changed_is_damage(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("line", [b"", b"{}", b"[1]", b'{"format":1}', b'{"format":1,"more":2}'])
 def test_invalid_content_with_a_valid_checksum_is_damage(tmp_path: Path, line: bytes) -> None:
-    """Invalid content is damage, even with the right checksum."""
     (tmp_path / "meta").write_bytes(b"%b\ncrc32 %08x\n" % (line, zlib.crc32(line)))
     with pytest.raises(CorruptionError):
         read_meta(OsFileSystem(), tmp_path)
 
 
 def test_a_newer_format_is_reported_with_its_number(tmp_path: Path) -> None:
-    """A newer format is reported with its number, whatever fields it has. Only the two lines stay the same."""
+    """A newer format may have any fields. Only the two-line layout is fixed."""
     line = json.dumps({"format": 7, "something": "new"}).encode()
     (tmp_path / "meta").write_bytes(b"%b\ncrc32 %08x\n" % (line, zlib.crc32(line)))
     with pytest.raises(StorageError, match=r"format 7.*format 1"):
         read_meta(OsFileSystem(), tmp_path)
 
 
-def test_an_incarnation_comes_back(tmp_path: Path) -> None:
-    """The incarnation is kept until it is deleted. To delete a missing one does nothing."""
+def test_an_incarnation_round_trips_and_can_be_removed(tmp_path: Path) -> None:
+    """Removing a missing incarnation file does nothing."""
     filesystem = OsFileSystem()
     assert read_incarnation(filesystem, tmp_path) is None
     remove_incarnation(filesystem, tmp_path)
@@ -66,10 +65,8 @@ def test_an_incarnation_comes_back(tmp_path: Path) -> None:
     assert [] == list(tmp_path.iterdir())
 
 
-def test_any_byte_of_an_incarnation_changed_is_damage(tmp_path: Path) -> None:
-    """Any changed byte is damage. Other peers may know the incarnation already, so the peer must not start with another
-    one.
-    """
+def test_any_changed_byte_in_the_incarnation_file_is_damage(tmp_path: Path) -> None:
+    """Other peers may already know the incarnation, so the peer must not start with a different one."""
     write_incarnation(OsFileSystem(), tmp_path, "drawn")
     path = tmp_path / "incarnation"
     whole = path.read_bytes()

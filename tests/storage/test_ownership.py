@@ -1,4 +1,4 @@
-"""Root's files in a data directory belong to the service, even if the directory itself does not."""
+"""Files that root creates in a data directory belong to the service's user, even if the directory itself does not."""
 
 import os
 
@@ -35,7 +35,7 @@ def volume(request, tmp_path):
 
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("socket_files", [True, False])
-def test_a_worker_creates_everything_for_the_service(volume, socket_files, monkeypatch):
+def test_files_created_by_a_root_worker_belong_to_the_service_user(volume, socket_files, monkeypatch):
     if not socket_files:
         refuse_unix_sockets(monkeypatch)
     with Cluster.from_env(data_dir=volume, settings=SMALL).connect() as cluster, cluster.lock("billing"):
@@ -44,13 +44,13 @@ def test_a_worker_creates_everything_for_the_service(volume, socket_files, monke
     assert {SERVICE} == {*found.values(), *owners(volume).values()}
 
 
-def test_a_plain_peer_creates_everything_for_the_service(volume):
+def test_files_created_by_a_root_peer_belong_to_the_service_user(volume):
     with Cluster("a", data_dir=volume, settings=Settings(control_socket="admin")) as cluster, cluster.lock("billing"):
         cluster.snapshot()
         assert {SERVICE} == set(owners(volume).values())
 
 
-def test_an_offline_command_recreates_missing_files_for_the_service(volume):
+def test_files_recreated_by_an_offline_command_belong_to_the_service_user(volume):
     (volume / "lock").unlink()
     (volume / "meta").unlink()
     (volume / "snapshots").rmdir()
@@ -59,7 +59,7 @@ def test_an_offline_command_recreates_missing_files_for_the_service(volume):
 
 
 @pytest.mark.fast_cases(first=1)
-def test_a_log_in_a_shared_directory_does_not_attract_another_clusters_files(volume):
+def test_the_owner_of_a_log_in_a_shared_directory_is_not_given_another_clusters_files(volume):
     os.chown(volume, 0, 0)
     before, settings = owners(volume), Settings(control_socket=str(volume / "control.sock"))
     with Cluster("b", data_dir=volume / "other", backup=volume, settings=settings):

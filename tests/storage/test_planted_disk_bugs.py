@@ -1,6 +1,7 @@
-"""Bugs of storage, planted one at a time into the real code. The tests of crashes and failures find each of them.
+"""Storage bugs are planted in the real code one at a time, and the crash and fault tests must catch each of them.
 
-A bug that needs writes which a peer does not make has its own test: ``test_no_room_for_a_frame_is_wiped_first``.
+One bug needs writes that a peer never makes, so it has its own test in ``test_wal.py``:
+``test_a_frame_that_failed_on_a_full_disk_is_zeroed_before_the_next_write``.
 """
 
 from __future__ import annotations
@@ -286,8 +287,8 @@ def attempts() -> Iterator[Callable[[], object]]:
 
 
 @pytest.mark.slow
-def test_the_real_code_passes() -> None:
-    """The tests pass without a planted bug. So a failure below is caused by the bug."""
+def test_the_fault_tests_pass_without_a_planted_bug() -> None:
+    """This shows that the failures below are caused by the planted bugs."""
     for attempt in itertools.islice(attempts(), 60):
         attempt()
 

@@ -14,7 +14,7 @@ from replikv.storage.records import Marker, decode_records, encode_header_record
 SNAPSHOT = SnapshotMetadata(7, 2, Membership.of_voters({"ä": "10.0.0.1:7001"}))
 
 
-def test_writes_come_back_in_their_order() -> None:
+def test_writes_round_trip_in_order() -> None:
     """The records of a write come in this order: the snapshot, the entries, the hard state."""
     first = Write(
         hard_state=HardState(2, "node-ä", 7),
@@ -27,15 +27,12 @@ def test_writes_come_back_in_their_order() -> None:
 
 
 def test_entry_data_is_not_copied() -> None:
-    """The data of an entry is the same object before and after encoding, so it is not copied."""
     data = bytes(150_000)
     assert any(part is data for part in encode_writes([Write(entries=(Entry(1, 1, data),))]))
 
 
-def test_the_head_has_identity_marker_and_hard_state() -> None:
-    """The head has the identity, the marker and the hard state. A marker differs from a snapshot that replaces
-    the log.
-    """
+def test_header_records_hold_the_identity_marker_and_hard_state() -> None:
+    """The marker decodes to its own class, so it is not mistaken for a snapshot that replaces the log."""
     identity, marker, hard_state = decode_records(
         b"".join(encode_header_records(b"me", SNAPSHOT, HardState(1, "a", 5)))
     )

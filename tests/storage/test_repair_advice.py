@@ -7,7 +7,7 @@ from replikv.storage.disk import DiskStorage
 
 
 @pytest.mark.parametrize(("files", "offset"), [("wal/*.wal", 530), ("snapshots/*.snap", 20), ("wal/*.wal", None)])
-async def test_a_damaged_directory_is_to_be_kept(tmp_path, files, offset):
+async def test_a_corruption_error_advises_keeping_the_directory(tmp_path, files, offset):
     async with Cluster("a", data_dir=tmp_path, settings=Settings(wal_segment_bytes=1 << 20)) as cluster:
         await cluster.store.put("discount", 15)
         await cluster.snapshot()

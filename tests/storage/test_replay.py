@@ -1,4 +1,4 @@
-"""The state that the records of a log add up to, and records that cannot follow the earlier ones."""
+"""Replaying log records: the resulting state, and the sequences of records that are invalid."""
 
 from __future__ import annotations
 
@@ -65,9 +65,7 @@ def writes(draw: st.DrawFn) -> list[Write]:
 @given(asked=writes())
 @settings(max_examples=60)
 def test_the_replayed_log_equals_the_log_in_memory(asked: list[Write]) -> None:
-    """The replayed log is equal to the image in memory, with snapshots that replace it and entries that replace
-    others.
-    """
+    """The writes include snapshots that replace the log, and entries that overwrite earlier ones."""
     image, replay = MemoryStorage(), Replay()
     for write in asked:
         records: list[Record] = [*([] if write.snapshot is None else [write.snapshot]), *write.entries]
@@ -82,10 +80,8 @@ def test_the_replayed_log_equals_the_log_in_memory(asked: list[Write]) -> None:
         assert list(image.entries(image.first_index(), image.last_index() + 1)) == replay.entries
 
 
-def test_an_entry_replaces_all_from_its_index_on() -> None:
-    """An entry replaces all entries from its index on, even if only later ones are left, because earlier segments were
-    deleted.
-    """
+def test_an_entry_overwrites_all_entries_from_its_index_onward() -> None:
+    """This holds even if earlier segments were deleted, so that only entries with higher indexes remain."""
     assert [10, 11] == [entry.index for entry in replayed(*entries(10, 11, 12), *entries(11, term=2)).entries]
     assert [8] == [entry.index for entry in replayed(*entries(10, 11, 12), *entries(8, term=2)).entries]
 
@@ -98,8 +94,7 @@ def test_an_entry_replaces_all_from_its_index_on() -> None:
         [marker(4), snapshot(7), *entries(8, 10)],
     ],
 )
-def test_a_gap_is_an_error(records: list[Record]) -> None:
-    """A gap after an entry or after a snapshot is an error."""
+def test_a_gap_after_an_entry_or_a_snapshot_is_an_error(records: list[Record]) -> None:
     with pytest.raises(ValueError, match="there is a gap"):
         replayed(*records)
 
@@ -125,15 +120,14 @@ def test_replay_starts_after_released_segments() -> None:
 
 
 def test_all_segments_must_have_one_identity() -> None:
-    """All segments must have the same identity."""
     assert b"one" == replayed(b"one", *entries(1), b"one").identity
     with pytest.raises(ValueError, match="belongs to another log"):
         replayed(b"one", *entries(1), b"another")
 
 
 @pytest.mark.parametrize("headed", [True, False])
-def test_a_segment_begins_with_its_identity(headed: bool) -> None:
-    """A segment that does not begin with an identity is invalid, even if its checksums are right."""
+def test_a_segment_must_begin_with_its_peers_identity(headed: bool) -> None:
+    """Otherwise, it is damaged even if its checksums are valid."""
     header = SegmentHeader(sequence=1, first_index=1, length=4 * SECTOR_BYTES, frame_sequence=1, previous=0)
     parts = encode_writes([Write(entries=(Entry(1, 1, b"data"),))])
     if headed:

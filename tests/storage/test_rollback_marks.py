@@ -1,4 +1,4 @@
-"""Release 0.6.0 opens a directory in every state that the record of a disk rollback passes through."""
+"""Release 0.6.0 can open a directory at every stage of recovering from a disk rollback."""
 
 import contextlib
 import importlib
@@ -20,7 +20,9 @@ MEMBERSHIP = Membership.of_voters({"a": "a:1"})
     ("state", "is_outdated", "for_release"),
     [("interrupted recovery", True, True), ("recovered", False, False), ("full disk", True, False)],
 )
-def test_the_release_opens_the_directory(tmp_path, state, is_outdated, for_release):
+def test_release_0_6_opens_a_directory_at_each_stage_of_disk_rollback_recovery(
+    tmp_path, state, is_outdated, for_release
+):
     released = importlib.import_module(f"{release('992b0f6').__name__}.storage.disk").DiskStorage
     with contextlib.closing(DiskStorage(tmp_path, segment_bytes=4096)) as storage:
         storage.initialize(Identity("cluster", "a", "first", "a:1", "a:1"), SnapshotMetadata(0, 0, MEMBERSHIP))

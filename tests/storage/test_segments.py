@@ -1,4 +1,4 @@
-"""Segments of the write-ahead log: their heads, and how they are filled in advance."""
+"""Write-ahead log segments: their headers and their preallocation."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ def wait_for_threads() -> None:
             thread.join()
 
 
-def test_segment_is_whole_when_it_has_its_name(tmp_path: Path) -> None:
-    """A new segment has the length of the settings in whole sectors, and only zeros after its head."""
+def test_a_new_segment_has_its_full_length_and_is_zero_filled(tmp_path: Path) -> None:
+    """Its length is the configured size, rounded up to whole sectors."""
     segment, file = supply(tmp_path).allocate(HEAD, 512)
     file.close()
     data = segment.path.read_bytes()
@@ -41,23 +41,21 @@ def test_segment_is_whole_when_it_has_its_name(tmp_path: Path) -> None:
     assert bytes(4096 - 512) == data[512:]
 
 
-def test_names_are_in_order_of_their_numbers() -> None:
-    """Segments are sorted by number. Other files are ignored."""
+def test_segment_names_are_sorted_by_number_and_other_files_are_ignored() -> None:
     second, first = f"{2:016x}-{1:016x}.wal", f"{1:016x}-{9:016x}.wal"
     assert [(1, first), (2, second)] == segment_names([second, "lost+found", first, f"{first}.tmp", "1-1.wal"])
 
 
 @pytest.mark.parametrize("name", [HEAD._replace(sequence=4).name, HEAD._replace(first_index=18).name])
 def test_a_segment_under_another_name_is_damage(tmp_path: Path, name: str) -> None:
-    """The head has both numbers of the name. If they differ, the segment is damaged."""
+    """The header repeats both numbers in the file name, and they must match."""
     segment, file = supply(tmp_path).allocate(HEAD, 512)
     file.close()
     with pytest.raises(CorruptionError, match="according to its header, its name must be"):
         SegmentHeader.decode(tmp_path / name, segment.path.read_bytes())
 
 
-def test_head_of_a_newer_format_asks_for_an_upgrade(tmp_path: Path) -> None:
-    """A newer format is not damage: the message says to upgrade."""
+def test_a_header_in_a_newer_format_is_reported_with_its_number(tmp_path: Path) -> None:
     segment, file = supply(tmp_path).allocate(HEAD, 512)
     file.close()
     data = bytearray(segment.path.read_bytes())
@@ -94,8 +92,7 @@ def test_prepared_segment_is_filled_in_steps_and_only_once(tmp_path: Path, disk:
     segments.close()
 
 
-def test_prepared_segment_waits_where_a_larger_one_is_needed(tmp_path: Path) -> None:
-    """A frame larger than a segment gets its own. The prepared segment is kept for later."""
+def test_a_prepared_segment_is_kept_for_later_if_a_frame_needs_a_larger_one(tmp_path: Path) -> None:
     segments = supply(tmp_path)
     segments.prepare()
     segment, file = segments.allocate(HEAD, 10_000)
@@ -110,9 +107,7 @@ def test_prepared_segment_waits_where_a_larger_one_is_needed(tmp_path: Path) -> 
 
 
 def test_a_prepared_segment_is_used_once(tmp_path: Path) -> None:
-    """A prepared segment is used once. Without another call of ``prepare``, the next one is filled when it is
-    needed.
-    """
+    """Without another call to ``prepare``, the next segment is filled on demand."""
     segments = supply(tmp_path)
     segments.prepare()
     for number in (3, 4, 5):
@@ -123,8 +118,8 @@ def test_a_prepared_segment_is_used_once(tmp_path: Path) -> None:
     assert 3 == len(list(tmp_path.iterdir()))
 
 
-def test_failure_to_prepare_shows_when_the_segment_is_needed(tmp_path: Path, disk: SimulatedDisk) -> None:
-    """If the preparation fails, the segment is filled again when it is needed. Only a second failure is reported."""
+def test_a_failed_preallocation_is_retried_when_the_segment_is_needed(tmp_path: Path, disk: SimulatedDisk) -> None:
+    """An error is raised only if that attempt fails too."""
     segments = supply(tmp_path, disk)
     disk.fail(errno.ENOSPC, "pwrite", "*.tmp")
     segments.prepare()
@@ -137,8 +132,7 @@ def test_failure_to_prepare_shows_when_the_segment_is_needed(tmp_path: Path, dis
     segments.close()
 
 
-def test_close_leaves_neither_thread_nor_file(tmp_path: Path) -> None:
-    """``close`` ends the thread and deletes its file at any point."""
+def test_close_stops_the_preallocation_thread_and_deletes_its_file(tmp_path: Path) -> None:
     segments = supply(tmp_path)
     segments.prepare()
     segments.close()
@@ -147,7 +141,7 @@ def test_close_leaves_neither_thread_nor_file(tmp_path: Path) -> None:
 
 
 def test_no_thread_runs_without_prepare_ahead(tmp_path: Path, disk: SimulatedDisk) -> None:
-    """Simulations need one order of calls, so they run without a thread."""
+    """Simulations need a deterministic order of calls, so they run without the thread."""
     segments = supply(tmp_path, disk, ahead=False)
     segments.prepare()
     assert disk.calls == []

@@ -67,8 +67,8 @@ def test_snapshot_survives_a_restart(disk: SimulatedDisk) -> None:
     assert (at(255, 3), [b"one", b"", b"two"]) == read(snapshotter(disk))
 
 
-def test_newest_are_kept(disk: SimulatedDisk) -> None:
-    """The newest snapshots are kept, by index, up to the configured number."""
+def test_only_the_configured_number_of_newest_snapshots_are_kept(disk: SimulatedDisk) -> None:
+    """Snapshots are ordered by index, not by term."""
     snapshots = snapshotter(disk, kept=2)
     for index, term in ((1, 9), (5, 1), (3, 1), (7, 1)):
         take(snapshots, at(index, term))
@@ -80,10 +80,8 @@ def test_newest_are_kept(disk: SimulatedDisk) -> None:
 
 
 @pytest.mark.parametrize("kept", [1, 2])
-def test_a_crash_leaves_the_one_before_or_the_new_one(kept: int) -> None:
-    """After a crash in any call, the old or the new snapshot is there: the old one is deleted only after the new one is
-    durable.
-    """
+def test_a_crash_at_any_call_leaves_the_previous_or_the_new_snapshot(kept: int) -> None:
+    """The previous snapshot is deleted only after the new one is durable."""
     crashes = 0
     for seed in range(6):
         after = 0
@@ -124,8 +122,8 @@ def test_a_snapshot_is_durable_even_if_an_older_one_cannot_be_removed(disk: Simu
     assert 1 == len(disk.list_directory(DIRECTORY))
 
 
-def test_a_reader_is_closed_with_its_block(disk: SimulatedDisk) -> None:
-    """Each reader closes its file, so repeated transfers to a follower use no more descriptors."""
+def test_a_reader_is_closed_when_its_context_manager_exits(disk: SimulatedDisk) -> None:
+    """Otherwise, repeated transfers to a follower would leak file descriptors."""
     snapshots = snapshotter(disk)
     take(snapshots, at(1), b"one")
     with snapshots.open(1) as (_, chunks):
@@ -134,8 +132,7 @@ def test_a_reader_is_closed_with_its_block(disk: SimulatedDisk) -> None:
         next(chunks)
 
 
-def test_the_newest_is_not_removed_between_being_found_and_opened() -> None:
-    """Another thread cannot delete the newest snapshot between its lookup and its opening."""
+def test_another_thread_cannot_delete_the_newest_snapshot_between_lookup_and_open() -> None:
     meanwhile: list[threading.Thread] = []
 
     class Disk(SimulatedDisk):
@@ -200,8 +197,8 @@ def test_snapshot_that_is_not_durable_does_not_count(disk: SimulatedDisk, operat
     assert snapshots.newest is None
 
 
-def test_writer_is_done_after_its_end(disk: SimulatedDisk) -> None:
-    """A writer raises after its end. Otherwise it could write to a file that another snapshot uses."""
+def test_a_writer_rejects_writes_after_commit(disk: SimulatedDisk) -> None:
+    """Otherwise, it could write to a file that another snapshot uses."""
     snapshots = snapshotter(disk)
     writer = snapshots.create(at(1))
     writer.commit()
@@ -209,8 +206,8 @@ def test_writer_is_done_after_its_end(disk: SimulatedDisk) -> None:
         writer.write(b"late")
 
 
-def test_any_byte_changed_is_damage(disk: SimulatedDisk) -> None:
-    """Any changed byte is damage, with the file and an offset at or before the byte. Snapshots are never torn."""
+def test_any_changed_byte_is_damage(disk: SimulatedDisk) -> None:
+    """The error has the file name and an offset at or before the byte. Snapshots are never torn."""
     take(snapshotter(disk), at(1), b"first chunk", b"second chunk")
     path, whole = only_file(disk)
     for position in range(len(whole)):
@@ -221,8 +218,7 @@ def test_any_byte_changed_is_damage(disk: SimulatedDisk) -> None:
         assert caught.value.offset <= position
 
 
-def test_any_other_length_is_damage(disk: SimulatedDisk) -> None:
-    """A snapshot that is cut anywhere, or has bytes after its trailer, is damaged."""
+def test_a_truncated_or_extended_snapshot_is_damage(disk: SimulatedDisk) -> None:
     take(snapshotter(disk), at(1), b"first chunk", b"second chunk")
     path, whole = only_file(disk)
     for length in range(len(whole)):
@@ -234,8 +230,7 @@ def test_any_other_length_is_damage(disk: SimulatedDisk) -> None:
         read(snapshotter(disk))
 
 
-def test_chunks_before_the_damage_are_given(disk: SimulatedDisk) -> None:
-    """Each chunk is checked when it is read, so the reader never returns a wrong one."""
+def test_a_reader_yields_intact_chunks_and_raises_at_the_damaged_one(disk: SimulatedDisk) -> None:
     take(snapshotter(disk), at(1), b"first chunk", b"second chunk")
     path, whole = only_file(disk)
     disk.put(path, whole.replace(b"second", b"sec0nd"))
@@ -246,8 +241,9 @@ def test_chunks_before_the_damage_are_given(disk: SimulatedDisk) -> None:
 
 
 @pytest.mark.parametrize(("term", "index"), [(1, 9), (2, 1)])
-def test_snapshot_under_another_name_is_damage(disk: SimulatedDisk, term: int, index: int) -> None:
-    """If the name of the file does not match its head, the snapshot is damaged."""
+def test_a_snapshot_whose_file_name_does_not_match_its_header_is_damage(
+    disk: SimulatedDisk, term: int, index: int
+) -> None:
     take(snapshotter(disk), at(1))
     path, _ = only_file(disk)
     disk.rename(path, DIRECTORY / f"{term:016x}-{index:016x}.snap")
@@ -255,8 +251,7 @@ def test_snapshot_under_another_name_is_damage(disk: SimulatedDisk, term: int, i
         snapshotter(disk)
 
 
-def test_snapshot_of_a_newer_format_asks_for_an_upgrade(disk: SimulatedDisk) -> None:
-    """A newer format is not damage: the message says to upgrade."""
+def test_a_snapshot_in_a_newer_format_is_reported_with_its_number(disk: SimulatedDisk) -> None:
     take(snapshotter(disk), at(1))
     path, whole = only_file(disk)
     data = bytearray(whole)
@@ -268,8 +263,8 @@ def test_snapshot_of_a_newer_format_asks_for_an_upgrade(disk: SimulatedDisk) -> 
         snapshotter(disk)
 
 
-def test_half_a_snapshot_is_removed_at_the_start(disk: SimulatedDisk) -> None:
-    """The next start deletes an unfinished snapshot, and never continues it (logcabin#174)."""
+def test_an_unfinished_snapshot_is_deleted_at_startup(disk: SimulatedDisk) -> None:
+    """It is never resumed (logcabin#174)."""
     writer = snapshotter(disk).create(at(1))
     writer.write(b"half")
     assert len(list(disk.files())) == 1

@@ -1,4 +1,4 @@
-"""Both storages of replikv pass the public suite for storages."""
+"""Both built-in storages pass the public storage conformance suite."""
 
 from __future__ import annotations
 

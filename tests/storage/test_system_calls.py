@@ -149,21 +149,18 @@ def by(calls: list[str], *kinds: str) -> list[str]:
 
 @pytest.mark.slow
 def test_a_put_is_one_write_and_one_sync(phases: dict[str, list[list[str]]]) -> None:
-    """A put causes exactly one write and one sync. They end before the put returns, also in a cluster of one
-    (etcd#14370).
-    """
+    """Both complete before the put returns, even in a single-node cluster (etcd#14370)."""
     assert [WRITE] * 5 == phases["put"]
 
 
 @pytest.mark.slow
-def test_nothing_is_synced_without_a_reason(phases: dict[str, list[list[str]]]) -> None:
-    """Without puts, nothing is synced, not even for reads."""
+def test_an_idle_peer_and_its_reads_cause_no_writes_or_syncs(phases: dict[str, list[list[str]]]) -> None:
     assert [[]] == phases["idle"]
 
 
 @pytest.mark.slow
-def test_puts_at_the_same_time_share_a_sync(phases: dict[str, list[list[str]]]) -> None:
-    """Concurrent puts share syncs: there is one for each write, and there are far fewer than puts."""
+def test_concurrent_puts_share_syncs(phases: dict[str, list[list[str]]]) -> None:
+    """There is one sync per write, and far fewer writes than puts."""
     (calls,) = phases["together"]
     syncs = len(calls) // len(WRITE)
     assert WRITE * syncs == calls

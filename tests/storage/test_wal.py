@@ -1,8 +1,8 @@
-"""The write-ahead log: torn writes are cut off, damage is reported, and each write takes one sync.
+"""The write-ahead log: torn writes are truncated, damage is reported, and each write takes one sync.
 
-The docstrings name the corresponding tests of etcd. replikv differs from etcd on purpose in two points. A frame is
-exactly what one sync covered, so a frame with a successor cannot be torn. Segments are filled with zeros and synced
-before use, so a segment that is too short is damaged, not torn.
+The docstrings name the corresponding etcd tests. replikv deliberately differs from etcd in two ways. A frame is exactly
+what one sync covered, so a frame with a successor cannot be torn. Segments are zero-filled and synced before use, so a
+segment that is too short is damaged, not torn.
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ def patch(disk: SimulatedDisk, path: Path, offset: int, data: bytes) -> None:
 
 
 def test_one_write_is_one_pwrite_and_one_fdatasync(disk: SimulatedDisk) -> None:
-    """One call of ``write`` causes one ``pwrite`` and one ``fdatasync``, whatever it has to write."""
+    """This holds however many entries the write contains."""
     wal = create(disk)
     for writes in ([entry(1)], [entry(2), entry(3, 3000), entry(4)], [Write(hard_state=HardState(9, "b", 3))]):
         disk.calls.clear()
@@ -113,8 +113,8 @@ def test_one_write_is_one_pwrite_and_one_fdatasync(disk: SimulatedDisk) -> None:
     wal.close()
 
 
-def test_write_of_nothing_touches_no_disk(disk: SimulatedDisk) -> None:
-    """A write without content does not touch the disk (etcd: a save with an empty hard state and no entries)."""
+def test_an_empty_write_does_no_io(disk: SimulatedDisk) -> None:
+    """In etcd, this corresponds to a save with an empty hard state and no entries."""
     wal = create(disk)
     disk.calls.clear()
     wal.write([Write(), Write()])
@@ -123,7 +123,7 @@ def test_write_of_nothing_touches_no_disk(disk: SimulatedDisk) -> None:
 
 
 def test_entries_that_leave_a_gap_are_refused_before_they_are_written(disk: SimulatedDisk) -> None:
-    """A write with a gap is rejected before it reaches the disk. The log can still be used."""
+    """The log remains usable."""
     wal = create(disk)
     wal.write([entry(1)])
     with pytest.raises(InternalError):
@@ -136,11 +136,11 @@ def test_entries_that_leave_a_gap_are_refused_before_they_are_written(disk: Simu
 # -- torn --------------------------------------------------------------------------------------------------------------
 
 
-def test_any_sector_missing_of_the_last_frame_is_torn(disk: SimulatedDisk, log: Path) -> None:
-    """The torn frame is cut off, earlier ones stay, and a later start reads the frames that are appended then.
+def test_a_last_frame_with_any_sector_missing_is_truncated_as_torn(disk: SimulatedDisk, log: Path) -> None:
+    """Earlier frames are kept, and frames appended afterwards survive the next restart.
 
-    Elsewhere, a torn tail prevented the start (etcd#5230), or was not cut and hid later entries (amelie#17). In etcd:
-    TestRepairTruncate, TestOpenOnTornWrite.
+    In other systems, a torn tail prevented startup (etcd#5230), or was not truncated and hid later entries (amelie#17).
+    In etcd: TestRepairTruncate, TestOpenOnTornWrite.
     """
     whole = disk.read(log)
     start, end = frames(disk, log)[-1]
@@ -156,9 +156,9 @@ def test_any_sector_missing_of_the_last_frame_is_torn(disk: SimulatedDisk, log: 
 
 
 def test_a_frame_with_only_its_first_sectors_is_torn(disk: SimulatedDisk, log: Path) -> None:
-    """A write of which only the first sectors reached the disk is torn, wherever it ends.
+    """This holds wherever the write stopped. If no sector was written, there is nothing to truncate.
 
-    In etcd: TestRepairWriteTearLast. If none of its sectors was written, there is nothing to cut.
+    In etcd: TestRepairWriteTearLast.
     """
     whole = disk.read(log)
     start, end = frames(disk, log)[-1]
@@ -168,8 +168,8 @@ def test_a_frame_with_only_its_first_sectors_is_torn(disk: SimulatedDisk, log: P
         assert read_back(disk) == [1, 2, 3]
 
 
-def test_cut_is_durable_before_anything_is_appended(disk: SimulatedDisk, log: Path) -> None:
-    """The zeros are synced before the log is open. Otherwise the next frame could look damaged after a crash."""
+def test_a_torn_frame_is_zeroed_and_synced_before_anything_is_appended(disk: SimulatedDisk, log: Path) -> None:
+    """Otherwise, the next frame could look damaged after a crash."""
     start, end = frames(disk, log)[-1]
     patch(disk, log, start + SECTOR_BYTES, bytes(SECTOR_BYTES))
     wal, _ = reopen(disk)
@@ -178,7 +178,7 @@ def test_cut_is_durable_before_anything_is_appended(disk: SimulatedDisk, log: Pa
     wal.close()
 
 
-def test_last_frame_is_synced_again_before_it_is_believed(disk: SimulatedDisk, log: Path) -> None:
+def test_the_last_frame_is_rewritten_and_synced_at_startup(disk: SimulatedDisk, log: Path) -> None:
     """If a process died between write and sync, only the page cache may have the frame.
 
     After a failed sync, the kernel may treat the page as clean, so the start writes the frame again (Rebello et al.,
@@ -192,8 +192,8 @@ def test_last_frame_is_synced_again_before_it_is_believed(disk: SimulatedDisk, l
         reopen(disk)
 
 
-def test_torn_first_frame_of_a_new_segment(disk: SimulatedDisk) -> None:
-    """The segment stays, without frames. The next write begins it again, with its head records."""
+def test_a_segment_whose_first_frame_is_torn_is_reused(disk: SimulatedDisk) -> None:
+    """The segment is kept without frames, and the next write repeats its header records."""
     wal = create(disk, segment_bytes=4096)
     wal.write([entry(1, 2500)])
     wal.write([entry(2, 2500)])
@@ -215,8 +215,8 @@ def test_torn_first_frame_of_a_new_segment(disk: SimulatedDisk) -> None:
     )
 
 
-def test_segment_without_frames_that_is_too_small(disk: SimulatedDisk) -> None:
-    """If the last segment has no frames and is too small for the next write, a larger one is created. Both are read."""
+def test_an_empty_last_segment_too_small_for_a_write_is_followed_by_a_larger_one(disk: SimulatedDisk) -> None:
+    """Both segments are kept, and the log stays readable."""
     wal = create(disk, segment_bytes=4096)
     wal.write([entry(1, 2500)])
     wal.write([entry(2, 2500)])
@@ -233,8 +233,8 @@ def test_segment_without_frames_that_is_too_small(disk: SimulatedDisk) -> None:
 
 
 def test_any_byte_changed_in_any_frame_is_damage(disk: SimulatedDisk) -> None:
-    """Any changed byte of a small log, in heads and frames, is damage with file and offset. It is never cut off
-    (pebble#453).
+    """This covers the segment header and every frame of a small log. The error has the file and offset, and the damage
+    is never truncated as a torn tail (pebble#453).
     """
     wal = create(disk, segment_bytes=4 * SECTOR_BYTES)
     wal.write([entry(1, 3)])
@@ -264,9 +264,9 @@ def test_any_sector_changed_in_any_frame_is_damage(disk: SimulatedDisk, log: Pat
 
 
 def test_sector_missing_in_an_earlier_frame_is_damage(disk: SimulatedDisk, log: Path) -> None:
-    """If another frame follows, the incomplete one was synced, so it is damaged.
+    """If another frame follows, the incomplete one was synced, so it cannot be torn.
 
-    etcd differs: TestRepairWriteTearMiddle and TestOpenOnTornWrite cut there, and drop the entries that follow.
+    etcd differs: TestRepairWriteTearMiddle and TestOpenOnTornWrite truncate there, and drop the entries that follow.
     """
     whole = disk.read(log)
     for start, end in frames(disk, log)[:-1]:
@@ -289,8 +289,8 @@ def test_entries_written_together_tear_together(disk: SimulatedDisk) -> None:
 
 
 @pytest.mark.parametrize("length", [1000, 2**31, 2**32 - 1])
-def test_a_false_length_is_not_allocated(disk: SimulatedDisk, log: Path, length: int) -> None:
-    """A length beyond the end of the file is damage, even with valid checksums (etcd:
+def test_a_frame_with_a_false_length_is_damage(disk: SimulatedDisk, log: Path, length: int) -> None:
+    """This holds even if the header's checksum is valid, and for lengths far beyond the end of the file (etcd:
     TestLastRecordLengthExceedFileEnd).
     """
     start, _ = frames(disk, log)[-1]
@@ -303,10 +303,8 @@ def test_a_false_length_is_not_allocated(disk: SimulatedDisk, log: Path, length:
 
 
 @pytest.mark.parametrize("length", [0, 20, FRAMES_START, FRAMES_START + 100, SEGMENT_BYTES - 1, SEGMENT_BYTES + 512])
-def test_file_of_another_length_is_damage(disk: SimulatedDisk, log: Path, length: int) -> None:
-    """A segment of another length is damaged, because it had its full length before its first use. etcd treats it as
-    torn (TestRepairTruncate).
-    """
+def test_a_truncated_or_extended_segment_is_damage(disk: SimulatedDisk, log: Path, length: int) -> None:
+    """A segment has its full length before its first use. etcd treats a short one as torn (TestRepairTruncate)."""
     disk.put(log, disk.read(log).ljust(length, b"\0")[:length])
     with pytest.raises(CorruptionError):
         reopen(disk)
@@ -322,8 +320,10 @@ def four_segments(disk: SimulatedDisk) -> list[Path]:
     return paths
 
 
-def test_nothing_in_an_earlier_segment_is_torn(disk: SimulatedDisk) -> None:
-    """Only the last segment can have a torn frame, because the next one is begun after all frames are synced."""
+def test_an_incomplete_frame_in_an_earlier_segment_is_damage(disk: SimulatedDisk) -> None:
+    """Only the last segment can have a torn frame, because a segment is started only after all earlier frames are
+    synced.
+    """
     first, second, *_ = four_segments(disk)
     for path in (first, second):
         whole = disk.read(path)
@@ -335,8 +335,8 @@ def test_nothing_in_an_earlier_segment_is_torn(disk: SimulatedDisk) -> None:
         disk.put(path, whole)
 
 
-def test_bytes_behind_the_frames_of_an_earlier_segment_are_damage(disk: SimulatedDisk) -> None:
-    """Bytes after the last frame of an earlier segment are damage. In the last segment they would be a torn frame."""
+def test_bytes_after_the_last_frame_of_an_earlier_segment_are_damage(disk: SimulatedDisk) -> None:
+    """In the last segment, they would be a torn frame."""
     first, *_ = four_segments(disk)
     _, end = frames(disk, first)[-1]
     patch(disk, first, end + SECTOR_BYTES, b"\x5a")
@@ -346,7 +346,7 @@ def test_bytes_behind_the_frames_of_an_earlier_segment_are_damage(disk: Simulate
 
 
 def test_frames_missing_at_the_end_of_an_earlier_segment_are_damage(disk: SimulatedDisk) -> None:
-    """If the last frames of an earlier segment are replaced by zeros, the head of the next segment reveals it."""
+    """If those frames are replaced by zeros, the next segment's header reveals the loss."""
     first, *_ = four_segments(disk)
     start, end = frames(disk, first)[-1]
     patch(disk, first, start, bytes(end - start))
@@ -389,7 +389,7 @@ def test_unfinished_segment_is_removed(disk: SimulatedDisk, log: Path) -> None:
 
 
 def test_a_new_segment_needs_no_extra_write(disk: SimulatedDisk) -> None:
-    """The first frame of a segment has its head records and the writes, so a new segment needs no additional sync."""
+    """A segment's header records share its first frame with the write, so they need no sync of their own."""
     wal = create(disk, segment_bytes=4096)
     wal.write([entry(1, 2500)])
     disk.calls.clear()
@@ -402,7 +402,6 @@ def test_a_new_segment_needs_no_extra_write(disk: SimulatedDisk) -> None:
 
 
 def test_write_larger_than_a_segment_gets_its_own_segment(disk: SimulatedDisk) -> None:
-    """A write that is larger than a segment gets a segment of its own size."""
     wal = create(disk, segment_bytes=4096)
     wal.write([entry(1, 100_000)])
     wal.write([entry(2)])
@@ -481,8 +480,8 @@ def test_an_unsynced_rename_is_synced_at_the_next_start(seed: int) -> None:
 
 
 @pytest.mark.parametrize("operation", ["unlink", "sync_directory"])
-def test_release_that_failed_is_final(disk: SimulatedDisk, operation: str) -> None:
-    """It is unknown whether the deletion is durable. If the log deleted the next segment, a gap could result."""
+def test_a_failed_segment_deletion_fails_all_later_writes_and_deletions(disk: SimulatedDisk, operation: str) -> None:
+    """It is unknown whether the deletion is durable, so deleting the next segment could leave a gap."""
     four_segments(disk)
     wal, _ = reopen(disk)
     disk.fail(errno.EIO, operation, "*")
@@ -520,8 +519,8 @@ def test_a_release_on_a_full_disk_resumes_the_next_time(disk: SimulatedDisk) -> 
 
 
 @pytest.mark.parametrize("operation", ["create", "pwrite", "fsync", "rename"])
-def test_no_room_for_a_segment_changes_nothing(disk: SimulatedDisk, operation: str) -> None:
-    """The same write can be repeated, and the log has it once in the end."""
+def test_a_full_disk_while_creating_a_segment_leaves_the_log_unchanged(disk: SimulatedDisk, operation: str) -> None:
+    """The write can be retried, and ends up in the log exactly once."""
     wal = create(disk, segment_bytes=4096)
     wal.write([entry(1, 1900)])
     disk.fail(errno.ENOSPC, operation, "*" if operation == "rename" else "*.tmp")
@@ -536,11 +535,10 @@ def test_no_room_for_a_segment_changes_nothing(disk: SimulatedDisk, operation: s
     assert read_back(disk) == [1, 2, 3]
 
 
-def test_no_room_for_a_frame_is_wiped_first(disk: SimulatedDisk) -> None:
-    """The bytes of a failed write are replaced by zeros and synced, before the next frame, which may be shorter, is
-    written.
+def test_a_frame_that_failed_on_a_full_disk_is_zeroed_before_the_next_write(disk: SimulatedDisk) -> None:
+    """The zeros are synced first, because the next frame may be shorter.
 
-    Elsewhere, a log never recovered from a full disk (arcadedb#5345).
+    In ArcadeDB, the log never recovered from a full disk (arcadedb#5345).
     """
     wal = create(disk)
     wal.write([entry(1)])
@@ -559,8 +557,7 @@ def test_no_room_for_a_frame_is_wiped_first(disk: SimulatedDisk) -> None:
     assert read_back(disk) == [1, 2, 3]
 
 
-def test_crash_after_no_room_for_a_frame(disk: SimulatedDisk) -> None:
-    """The next start treats the bytes of the failed write as torn."""
+def test_a_frame_that_failed_on_a_full_disk_is_treated_as_torn_after_a_crash(disk: SimulatedDisk) -> None:
     wal = create(disk)
     wal.write([entry(1)])
     disk.fail(errno.ENOSPC, "pwrite", "*.wal")
@@ -602,8 +599,8 @@ def test_failed_write_or_sync_is_never_tried_again(
     wal.close()
 
 
-def test_closed_log_takes_no_writes(disk: SimulatedDisk) -> None:
-    """A closed log does not touch its files, which another process may use."""
+def test_a_closed_log_rejects_writes(disk: SimulatedDisk) -> None:
+    """Another process may be using its files."""
     wal = create(disk)
     wal.close()
     with pytest.raises(StorageError):

@@ -25,20 +25,20 @@ async def skip(replicator: LocalReplicator, *payloads: bytes) -> None:
     await trio.testing.wait_all_tasks_blocked()
 
 
-async def test_a_key_deleted_during_a_gap_ends_the_block(
+async def test_a_holder_is_cancelled_if_a_snapshot_skips_the_deletion_of_its_key(
     store: Store, replicator: LocalReplicator, autojump_clock: trio.abc.Clock
 ) -> None:
-    """The history of the snapshot begins after the deletion of the key. The holder of the claim gets the error."""
+    """The snapshot's history starts after the deletion, so no watch event reports it."""
     with trio.fail_after(5.0), pytest.raises(LeaseExpiredError, match="deleted by another"):  # noqa: PT012  # the block is the point
         async with Contenders(store, "line/", 60.0).join() as claim:
             await skip(replicator, commands.encode_delete(claim.key.encode()))
             await trio.sleep_forever()
 
 
-async def test_a_snapshot_with_the_key_in_it_ends_nothing(
+async def test_a_holder_keeps_its_claim_across_a_snapshot_that_contains_its_key(
     store: Store, replicator: LocalReplicator, autojump_clock: trio.abc.Clock
 ) -> None:
-    """Later changes of the key have their effect on the block."""
+    """The holder still notices a later deletion of the key."""
     inside = False
     with trio.fail_after(5.0), pytest.raises(LeaseExpiredError, match="deleted by another"):  # noqa: PT012  # as above
         async with Contenders(store, "line/", 60.0).join() as claim:
@@ -49,10 +49,10 @@ async def test_a_snapshot_with_the_key_in_it_ends_nothing(
     assert inside
 
 
-async def test_a_contender_looks_again_after_a_gap(
+async def test_a_contender_keeps_waiting_across_snapshots_until_the_holder_leaves(
     nursery: trio.Nursery, store: Store, replicator: LocalReplicator, autojump_clock: trio.abc.Clock
 ) -> None:
-    """The missed changes may include the end of earlier contenders. Otherwise, it continues to wait."""
+    """The missed changes could have removed earlier contenders, so the waiter has to check again after each gap."""
     contenders = Contenders(store, "line/", 60.0)
     turn = trio.Event()
 
@@ -77,10 +77,10 @@ async def test_a_contender_looks_again_after_a_gap(
         await turn.wait()
 
 
-async def test_a_key_deleted_in_the_sweep_that_puts_it_is_noticed(
+async def test_join_raises_if_its_key_is_deleted_as_soon_as_it_is_created(
     store: Store, replicator: LocalReplicator, autojump_clock: trio.abc.Clock
 ) -> None:
-    """No later change reports it: so a new contender checks once whether its key is there."""
+    """No later change would report the deletion, so a new contender checks once that its key exists."""
 
     def delete() -> None:
         for key in list(store.keys("line/")):
@@ -92,10 +92,10 @@ async def test_a_key_deleted_in_the_sweep_that_puts_it_is_noticed(
             pytest.fail("the block must not be entered")
 
 
-async def test_a_new_contender_needs_no_history(
+async def test_join_succeeds_if_the_history_is_compacted_right_after_its_put(
     nursery: trio.Nursery, store: Store, replicator: LocalReplicator, autojump_clock: trio.abc.Clock
 ) -> None:
-    """The sweep that puts its key may compact the history after it: joining does not fail for that."""
+    """The put and the compaction are applied in the same batch."""
     joined = trio.Event()
 
     async def join() -> None:

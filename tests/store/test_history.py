@@ -1,4 +1,4 @@
-"""Compaction of the history on request, and readers that began before it."""
+"""Manual compaction of the history, and its effect on readers that started earlier."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ async def fill(store: Store, count: int) -> None:
         await store.put("key", number)
 
 
-async def test_compact_forgets_the_past_and_not_the_present(store: Store) -> None:
-    """The revision itself can be read and watched from. An older one raises CompactedError with this revision."""
+async def test_compact_discards_only_the_revisions_before_the_given_one(store: Store) -> None:
+    """The given revision can still be read and watched from. Older ones raise CompactedError."""
     await fill(store, 10)
     assert 7 == await store.compact(7)
     assert (10, 7, 8) == (store["key"], await store.get("key", revision=7), await store.get("key", revision=8))
@@ -31,8 +31,8 @@ async def test_compact_forgets_the_past_and_not_the_present(store: Store) -> Non
             pass
 
 
-async def test_compact_twice_does_nothing(store: Store) -> None:
-    """Neither does a revision that is compacted already. The floor never falls, and the call takes no revision."""
+async def test_compacting_an_already_compacted_revision_is_a_no_op(store: Store) -> None:
+    """The compaction floor never decreases, and compacting does not create a revision."""
     await fill(store, 10)
     assert [5, 5, 5] == [await store.compact(revision) for revision in (5, 3, 0)]
     assert 10 == store.revision
@@ -41,8 +41,7 @@ async def test_compact_twice_does_nothing(store: Store) -> None:
 
 
 @pytest.mark.parametrize("revision", [-1, 1.0, True, "1"])
-async def test_compact_takes_a_revision(store: Store, revision: int) -> None:
-    """Other values, and revisions that do not exist, are errors."""
+async def test_compact_rejects_invalid_and_future_revisions(store: Store, revision: int) -> None:
     await fill(store, 3)
     with pytest.raises(ConfigurationError):
         await store.compact(revision)
@@ -52,7 +51,7 @@ async def test_compact_takes_a_revision(store: Store, revision: int) -> None:
 
 
 async def test_compact_waits_for_a_replica_that_is_behind(store: Store, replicator: LocalReplicator) -> None:
-    """A revision that only this replica does not have yet is not an error."""
+    """A revision that is committed but not yet applied locally is not an error."""
     await fill(store, 3)
     replicator.fall_behind()
     found: list[int] = []

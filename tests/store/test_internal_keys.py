@@ -43,7 +43,7 @@ async def test_scans_and_counts_agree(store):
         assert len(visible(**keys)) == store.count(**keys) == store.count(**keys, revision=revision)
 
 
-async def test_the_length_survives_deletions_and_snapshots(store, replicator):
+async def test_len_excludes_internal_keys_after_deletions_and_snapshots(store, replicator):
     await store.compact(await store.update(dict.fromkeys(KEYS)))
     await store.delete("_replikv/a")
     assert 5 == len(store)
@@ -51,7 +51,7 @@ async def test_the_length_survives_deletions_and_snapshots(store, replicator):
     assert (5, 3, 2) == (len(store), len(store.scoped("_")), len(store.scoped("_replikv/")))
 
 
-async def test_the_last_visible_change_completes_a_revision(store):
+async def test_a_watch_marks_the_last_visible_change_of_a_revision_as_last(store):
     for keys in RANGES:
         async with store.watch(**keys) as live:
             revision = await store.update(dict.fromkeys(KEYS))
@@ -74,7 +74,7 @@ async def test_a_finished_view_does_not_hold_on_to_the_history(store):
         list(view)
 
 
-async def test_clearing_spares_a_lock_acquired_meanwhile_and_tears_no_update(store, replicator, nursery):
+async def test_clearing_spares_a_concurrent_lock_and_never_deletes_half_an_update(store, replicator, nursery):
     lease = await store.grant_lease(60)
     claim = f"locks/x/{lease:016x}"
     await store.put("a", 1)
@@ -106,7 +106,7 @@ async def test_clearing_continues_past_many_claims(store):
 
 
 @pytest.mark.parametrize("lease", [1, 10])
-async def test_clearing_tells_numbered_keys_from_the_claims_of_etcd_clients(store, lease):
+async def test_clearing_distinguishes_numbered_keys_from_the_claims_of_etcd_clients(store, lease):
     await store.grant_lease(60, id=lease)
     claims = {f"backup/{lease:x}": "", f"elections/x/{lease}": "a", f"shop/locks/x/{lease:x}": "a"}
     own = {f"users/{lease}": {"name": "Ann"}, f"names/{lease:x}": "Ann", f"blocks/x/{lease}": None}

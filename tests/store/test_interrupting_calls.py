@@ -15,8 +15,8 @@ from support.interrupting import at_each_line
 from replikv import Cluster, aio, blocking
 
 
-async def test_a_subscription_is_cancelled_at_each_line_of_a_delivery(autojump_clock) -> None:
-    """The ``__del__`` of an application's object may do that. The peer continues, and the watch is closed."""
+async def test_a_subscription_can_be_cancelled_at_any_line_of_a_delivery(autojump_clock) -> None:
+    """An application's ``__del__`` method may do this. The peer keeps running, and the watch is closed."""
     async with Cluster("a") as cluster:
 
         async def cancel_at(line: int) -> bool:
@@ -37,8 +37,8 @@ async def test_a_subscription_is_cancelled_at_each_line_of_a_delivery(autojump_c
 
 
 @pytest.mark.slow
-async def test_a_peer_is_asked_at_each_line_of_its_work(autojump_clock) -> None:
-    """A handler of SIGUSR1 may print the status."""
+async def test_status_calls_can_interrupt_the_peer_at_any_line(autojump_clock) -> None:
+    """For example, a SIGUSR1 handler may print the status."""
     async with Cluster("a") as cluster:
         seen: set[str] = set()
 

@@ -1,4 +1,4 @@
-"""Signal handlers, finalizers and other threads run between any two steps. No reader among them ends the peer."""
+"""Reads from signal handlers, finalizers and other threads can interrupt the peer anywhere without crashing it."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from replikv.machine.history import keyspace_chunks
 from replikv.machine.keyspace import Keyspace
 
 
-async def test_iterators_are_dropped_and_made_during_a_compaction(autojump_clock) -> None:
-    """The others keep their revision, and it is freed after the last one."""
+async def test_iterators_can_be_dropped_and_created_during_a_compaction(autojump_clock) -> None:
+    """The remaining iterators keep their revision, which is freed once the last of them is dropped."""
     keyspace = Keyspace()
     keyspace.put("key", b"1")
     scans = [keyspace.scan() for _ in range(3000)]
@@ -34,8 +34,8 @@ async def test_iterators_are_dropped_and_made_during_a_compaction(autojump_clock
     assert 2 == keyspace.physical_floor
 
 
-async def test_a_key_is_changed_during_a_read_of_its_past(autojump_clock) -> None:
-    """Another thread may run during each collection. The reader holds nothing that the change needs."""
+async def test_a_key_can_be_changed_during_a_read_of_its_past_version(autojump_clock) -> None:
+    """Another thread may run during any garbage collection, so the reader must hold nothing that a write needs."""
     keyspace = Keyspace()
 
     def change() -> None:
@@ -64,8 +64,8 @@ async def test_dropping_an_iterator_runs_no_python_code(autojump_clock) -> None:
 
 
 @pytest.mark.portable
-async def test_each_read_sees_one_revision_at_each_line_of_a_change(autojump_clock) -> None:
-    """Puts, deletes, transactions and compactions are interrupted."""
+async def test_a_read_that_interrupts_a_write_at_any_line_sees_a_single_revision(autojump_clock) -> None:
+    """This covers puts, deletes, transactions and compactions."""
     async with Cluster("a", settings=Settings(history_revisions=2)) as cluster:
         store = cluster.store
         states: list[dict[str, int]] = [{}, {"a": 0, "b": 0, "c": 0}]
@@ -97,8 +97,9 @@ async def test_each_read_sees_one_revision_at_each_line_of_a_change(autojump_clo
 
 
 @pytest.mark.parametrize("reverse", [False, True])
-async def test_an_iterator_continues_during_a_change(reverse: bool, autojump_clock) -> None:
-    """It repeats no key and skips none."""
+async def test_an_iterator_that_interrupts_a_write_neither_repeats_nor_skips_keys(
+    reverse: bool, autojump_clock
+) -> None:
     async with Cluster("a") as cluster:
         store = cluster.store
         state = {f"{number:02}": number for number in range(99)}
@@ -111,8 +112,8 @@ async def test_an_iterator_continues_during_a_change(reverse: bool, autojump_clo
         assert sorted(state.items(), reverse=reverse) == found
 
 
-async def test_reads_see_one_map_while_a_snapshot_replaces_it(autojump_clock) -> None:
-    """The values that were read lately change at the same step as the others."""
+async def test_reads_stay_consistent_while_a_snapshot_replaces_the_map(autojump_clock) -> None:
+    """Cached and uncached reads switch to the snapshot's values at the same moment."""
     async with Cluster("a") as cluster:
         store, machine = cluster.store, peer_of(cluster).replica.map
         await store.put("key", "of the snapshot")

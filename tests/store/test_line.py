@@ -1,4 +1,4 @@
-"""The order that waiters share always matches a scan of the replica."""
+"""The queue order that waiters share (see ``store/line.py``) always matches a scan of the replica."""
 
 import functools
 import random

@@ -1,4 +1,4 @@
-"""The synchronous reads of the local replica, whole and in scopes."""
+"""Synchronous reads of the local replica, on the whole map and on scopes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,6 @@ def filled(contents: Mapping[str, Any]) -> Store:
 
 
 def test_reads_of_one_key_work_as_in_a_dict() -> None:
-    """They work as with a dict: value, KeyError, membership."""
     store = filled(FRUIT)
     assert store["apple"] == 1
     assert "apple" in store
@@ -42,7 +41,7 @@ def test_reads_of_one_key_work_as_in_a_dict() -> None:
 
 @pytest.mark.parametrize("key", [None, 5, b"apple", ("apple",), ["apple"], "\ud800", "k" * 100_000], ids=type)
 def test_key_that_cannot_be_stored_is_absent(key: Any) -> None:
-    """As with a dict, it is not a member, also in scopes."""
+    """As with a dict, ``in`` returns False and indexing raises KeyError. The same holds in a scope."""
     store = filled(FRUIT)
     for view in (store, store.scoped("app"), store.local):
         assert key not in view
@@ -53,7 +52,7 @@ def test_key_that_cannot_be_stored_is_absent(key: Any) -> None:
 
 
 def test_iteration_is_in_key_order() -> None:
-    """Keys are sorted by code points, whatever the order of the puts. ``reverse`` works, too."""
+    """Keys are sorted by code point, regardless of insertion order."""
     store = filled({"b": 1, "a": 2, "é": 3, "B": 4, "": 5})
     assert list(store) == ["", "B", "a", "b", "é"]
     assert list(reversed(store)) == ["é", "b", "a", "B", ""]
@@ -80,7 +79,6 @@ def test_iteration_is_in_key_order() -> None:
     ],
 )
 def test_ranges_include_the_start_and_exclude_the_stop(arguments: dict[str, Any], expected: list[str]) -> None:
-    """The start is included, the stop is not; keys, items and values agree."""
     store = filled(FRUIT)
     assert expected == list(store.keys(**arguments))
     assert [(key, FRUIT[key]) for key in expected] == list(store.items(**arguments))
@@ -89,15 +87,13 @@ def test_ranges_include_the_start_and_exclude_the_stop(arguments: dict[str, Any]
 
 @pytest.mark.parametrize("name", ["prefix", "start", "stop"])
 @pytest.mark.parametrize("value", [5, b"a"])
-def test_bounds_are_str(name: str, value: object) -> None:
-    """Any other type raises an error at the call."""
+def test_range_bounds_must_be_strings(name: str, value: object) -> None:
     with pytest.raises(EncodingError, match=name):
         filled(FRUIT).keys(**{name: value})  # type: ignore[arg-type]  # the mistake under test
 
 
 @pytest.mark.parametrize("limit", [-1, 1.0, True])
-def test_limit_is_a_count(limit: Any) -> None:
-    """An invalid limit raises an error at the call."""
+def test_limit_must_be_a_non_negative_int(limit: Any) -> None:
     with pytest.raises(ConfigurationError, match="limit"):
         filled(FRUIT).keys(limit=limit)
 
@@ -120,7 +116,7 @@ async def test_iteration_sees_the_revision_it_was_made_at(store: Store, view: st
 
 
 async def test_iteration_continues_when_a_snapshot_is_installed(store: Store, replicator: LocalReplicator) -> None:
-    """The iterator keeps the state of its call."""
+    """The iterator still sees the map as it was when the iterator was created."""
     await store.update({"a": 1, "b": 2})
     items = store.items()
     assert next(items) == ("a", 1)
@@ -131,8 +127,10 @@ async def test_iteration_continues_when_a_snapshot_is_installed(store: Store, re
     assert len(store) == 0
 
 
-async def test_iterator_outlives_compaction_within_bounds(store: Store, replicator: LocalReplicator) -> None:
-    """It pins its revision. If that takes too much memory, it raises CompactedError, and returns no wrong values."""
+async def test_an_iterator_survives_compaction_up_to_a_memory_limit(store: Store, replicator: LocalReplicator) -> None:
+    """An iterator pins its revision. Beyond ``pinned_bytes_max``, it raises CompactedError instead of returning
+    incorrect values.
+    """
     replicator.replica.keyspace.pinned_bytes_max = 10_000
     for number in range(100):
         await store.put(f"k{number}", "v" * 100)
@@ -148,8 +146,8 @@ async def test_iterator_outlives_compaction_within_bounds(store: Store, replicat
         list(broken)
 
 
-def test_iteration_ends_although_changes_interrupt_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Another thread reads fewer keys at a time until it is faster than the changes."""
+def test_iteration_finishes_even_if_writes_keep_interrupting_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A reader in another thread shrinks its batches until they fit between two writes."""
     replicator = LocalReplicator()
     store = Store(replicator, WatchHub(replicator))
     for number in range(1000):
@@ -169,10 +167,9 @@ def test_iteration_ends_although_changes_interrupt_it(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.parametrize("use", [lambda keys: None, next], ids=["never begun", "left half-way"])
-async def test_dropped_iterator_holds_nothing_back(
+async def test_a_dropped_iterator_unpins_its_revision(
     store: Store, replicator: LocalReplicator, use: Callable[[Iterator[str]], object]
 ) -> None:
-    """Its pin is released."""
     await store.update(FRUIT)
     keys = store.keys()
     use(keys)
@@ -185,8 +182,7 @@ async def test_dropped_iterator_holds_nothing_back(
     assert keyspace.physical_floor == store.revision
 
 
-async def test_closed_cluster_is_not_read(replicator: LocalReplicator, store: Store) -> None:
-    """Every read raises ClusterClosedError."""
+async def test_every_read_of_a_closed_cluster_raises(replicator: LocalReplicator, store: Store) -> None:
     replicator.close()
     reads: list[Callable[[], object]] = [
         lambda: store["a"],
@@ -230,7 +226,7 @@ def test_local_is_a_mapping() -> None:
 
 
 async def test_local_follows_the_replica(store: Store) -> None:
-    """It is a view, not a copy; an iteration over it still sees one revision."""
+    """``local`` is a view, not a copy, but each iteration over it sees a single revision."""
     local = store.local
     await store.update({"a": 1, "b": 2})
     assert local == {"a": 1, "b": 2}
@@ -244,7 +240,7 @@ async def test_local_follows_the_replica(store: Store) -> None:
 
 
 async def test_update_takes_a_local_mapping(store: Store) -> None:
-    """One update copies a scope into another one."""
+    """This lets a single update copy one scope into another."""
     await store.scoped("a/").update(FRUIT)
     await store.scoped("b/").update(store.scoped("a/").local)
     assert store.scoped("b/").local == FRUIT
@@ -261,11 +257,10 @@ async def test_update_takes_a_local_mapping(store: Store) -> None:
     stop=st.none() | st.text("ab/", max_size=2),
     reverse=st.booleans(),
 )
-def test_scope_is_a_map_of_its_own(
+def test_a_scope_reads_like_a_map_of_only_its_own_keys(
     contents: dict[str, int], scopes: list[str], prefix: str, start: str | None, stop: str | None, reverse: bool
 ) -> None:
-    """Every read of a scope, also of a nested one, is as for a map with only the keys of the scope, without its
-    prefix."""
+    """The scope's prefix is stripped from the keys. This includes nested scopes."""
     store = filled(contents)
     view, scope = store, "".join(scopes)
     for part in scopes:
@@ -281,8 +276,8 @@ def test_scope_is_a_map_of_its_own(
         assert store.entry(scope + key).mod_revision == view.entry(key).mod_revision
 
 
-async def test_operations_of_a_scope_touch_nothing_else(store: Store) -> None:
-    """This covers all operations. Keys are relative to the scope."""
+async def test_operations_on_a_scope_do_not_affect_keys_outside_it(store: Store) -> None:
+    """Keys are relative to the scope."""
     await store.update({"a": 1, "scope": 2, "scopf": 3})
     scope = store.scoped("sco").scoped("pe/")
     await scope.put("put", 1)
@@ -302,13 +297,11 @@ async def test_operations_of_a_scope_touch_nothing_else(store: Store) -> None:
 
 
 @pytest.mark.parametrize("prefix", [None, 5, b"a"])
-def test_scope_is_a_str(prefix: Any) -> None:
-    """Any other type raises an error when the scope is created."""
+def test_a_scope_prefix_must_be_a_string(prefix: Any) -> None:
     with pytest.raises(EncodingError, match="prefix"):
         filled({}).scoped(prefix)
 
 
-def test_views_have_names() -> None:
-    """The repr shows which view it is."""
+def test_the_repr_of_a_store_shows_its_scope() -> None:
     assert repr(filled({})) == "<Store>"
     assert repr(filled({}).scoped("a/")) == "<Store 'a/'>"

@@ -1,4 +1,4 @@
-"""Ranges and counts, now and at a past revision."""
+"""Range reads and counts, at the current revision and at past ones."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from replikv.store.store import Store
 from replikv.store.watches.hub import WatchHub
 
 
-async def test_a_range_is_read_at_a_past_revision(store: Store) -> None:
-    """Keys, values and revisions are those of that moment, in both directions, and also in scopes."""
+async def test_a_range_can_be_read_at_a_past_revision(store: Store) -> None:
+    """Keys, values and metadata are as of that revision, in either direction and in scopes."""
     await store.update({"a/1": "old", "a/2": "old", "b": "old"})
     await store.put("a/1", "new")
     await store.delete("a/2")
@@ -33,8 +33,8 @@ async def test_a_range_is_read_at_a_past_revision(store: Store) -> None:
 
 
 @pytest.mark.parametrize("view", ["keys", "items", "values", "entries", "count"])
-async def test_revisions_that_cannot_be_read_raise(store: Store, view: str) -> None:
-    """A compacted revision, one that does not exist yet, and an invalid one raise errors at the call."""
+async def test_range_reads_reject_compacted_future_and_invalid_revisions(store: Store, view: str) -> None:
+    """The call itself raises, before any iteration."""
     read: Callable[..., Any] = getattr(store, view)
     for number in range(5):
         await store.put("key", number)
@@ -49,8 +49,8 @@ async def test_revisions_that_cannot_be_read_raise(store: Store, view: str) -> N
             read(revision=wrong)
 
 
-async def test_every_call_that_takes_a_revision_raises_the_same_error(store: Store) -> None:
-    """A revision that does not exist yet is a FutureRevisionError, which names the newest one."""
+async def test_get_compact_and_watch_raise_the_same_error_for_a_future_revision(store: Store) -> None:
+    """FutureRevisionError carries the latest revision."""
     await store.put("key", 1)
     for call in (lambda: store.get("key", revision=2), lambda: store.compact(2)):
         with pytest.raises(FutureRevisionError) as caught:
@@ -61,8 +61,7 @@ async def test_every_call_that_takes_a_revision_raises_the_same_error(store: Sto
             pass
 
 
-async def test_count_takes_the_arguments_of_keys(store: Store) -> None:
-    """It has the arguments of ``keys``, and respects the scope."""
+async def test_count_respects_the_prefix_bounds_and_scope(store: Store) -> None:
     await store.update(dict.fromkeys(["a/1", "a/2", "a/3", "b"], 0))
     assert (4, 3, 2, 1) == (
         store.count(),
@@ -94,8 +93,8 @@ def test_counts_match_the_iterators(steps: list[tuple[str, bool]], bounds: tuple
         assert len(keys) == store.count(prefix, start=start, stop=stop, revision=revision)
 
 
-async def test_a_count_of_the_past_keeps_nothing(store: Store, replicator: LocalReplicator) -> None:
-    """Neither way of counting leaves a pinned revision."""
+async def test_a_count_at_a_past_revision_leaves_no_revision_pinned(store: Store, replicator: LocalReplicator) -> None:
+    """This covers both ways of counting: scanning the range, and scanning the history."""
     for number in range(10):
         await store.put(f"k{number}", number)
     assert (2, 0, 8) == (store.count(revision=2), store.count("x", revision=2), store.count(revision=8))

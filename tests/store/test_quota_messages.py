@@ -38,5 +38,5 @@ def test_a_range_that_is_too_large_for_a_transaction_is_explained(settings, valu
         ("an unknown limit of {8}", "an unknown limit of {8}"),
     ],
 )
-def test_rejections_that_need_peers_with_other_limits_or_versions_are_explained(stored, message):
+def test_limit_rejections_by_peers_with_different_limits_or_versions_are_explained(stored, message):
     assert str(refusal(bytes([ResultStatus.OVER_LIMIT]) + stored.encode())).startswith(message)

@@ -1,4 +1,4 @@
-"""Reads of the same key again and again: the value is decoded once, and every reader still gets what was put."""
+"""The value cache: repeated reads of a key skip decoding, and every reader still gets the value that was stored."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def spoil(value: Any) -> None:
 
 @pytest.mark.parametrize("value", VALUES, ids=lambda value: repr(value)[:30])
 def test_every_read_returns_what_was_put(store: Store, replicator: LocalReplicator, value: Any) -> None:
-    """Each read has the value, type and sign of the first one, whatever earlier readers did with theirs."""
+    """Every read preserves the value, type and sign, even if earlier readers mutated their results."""
     put(replicator, "scope/key", value)
     expected = repr(decode_value(encode_value(value, 100_000)))
     for view in (store, store.scoped("scope/")) * 4:
@@ -98,8 +98,8 @@ def test_reads_follow_every_change(store: Store, replicator: LocalReplicator, se
                 store[key]
 
 
-def test_a_late_reader_keeps_no_old_value(store: Store, replicator: LocalReplicator) -> None:
-    """A thread that has read the old value, and goes on only after the change, has no effect on later reads."""
+def test_a_slow_reader_cannot_put_a_stale_value_into_the_cache(store: Store, replicator: LocalReplicator) -> None:
+    """A thread reads the old value, but fills the cache only after the key has changed."""
     put(replicator, "key", "old")
     assert store["key"] == "old"
     cell = replicator.replica.keyspace.value_cache["key"]
@@ -109,10 +109,10 @@ def test_a_late_reader_keeps_no_old_value(store: Store, replicator: LocalReplica
     assert [store["key"] for _ in range(3)] == ["new"] * 3
 
 
-def test_the_kept_values_are_limited(
+def test_the_number_of_cached_keys_is_limited(
     store: Store, replicator: LocalReplicator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The number of cached keys is limited, and a full cache is eventually cleared to admit other keys."""
+    """A full cache is eventually cleared to admit other keys."""
     monkeypatch.setattr(value_cache, "KEYS_MAX", 20)
     for number in range(50):
         put(replicator, f"k{number}", number)
@@ -232,8 +232,7 @@ def test_the_cache_has_its_documented_limits() -> None:
     assert (5000, 32 * 2**20) == (value_cache.KEYS_MAX, value_cache.BYTES_MAX)
 
 
-def test_a_closed_cluster_has_no_values(store: Store, replicator: LocalReplicator) -> None:
-    """A value that was read often raises ClusterClosedError as any other."""
+def test_reading_a_cached_value_from_a_closed_cluster_raises(store: Store, replicator: LocalReplicator) -> None:
     put(replicator, "key", 1)
     assert [store["key"] for _ in range(3)] == [1] * 3
     replicator.close()

@@ -1,4 +1,4 @@
-"""The awaited operations of the map."""
+"""The map's async operations."""
 
 from __future__ import annotations
 
@@ -64,8 +64,7 @@ async def test_put_returns_the_revision_and_is_readable_at_once(store: Store) ->
         uuid.UUID(int=5),
     ],
 )
-async def test_plain_data_comes_back_as_it_was(store: Store, value: object) -> None:
-    """Every kind of plain data keeps its value and type."""
+async def test_plain_data_round_trips_with_its_value_and_type(store: Store, value: object) -> None:
     await store.put("key", value)
     assert store["key"] == value
     assert type(value) is type(store["key"])
@@ -78,8 +77,10 @@ async def test_tuple_comes_back_as_list(store: Store) -> None:
     assert store["key"] == [1, [2]]
 
 
-async def test_value_is_taken_at_the_call(store: Store, replicator: LocalReplicator, nursery: trio.Nursery) -> None:
-    """If the caller changes the object while the put waits, or later, the stored value stays the same."""
+async def test_put_copies_the_value_when_it_is_called(
+    store: Store, replicator: LocalReplicator, nursery: trio.Nursery
+) -> None:
+    """Mutating the object during or after the put does not change the stored value."""
     value = [1]
     replicator.held = True
     nursery.start_soon(store.put, "key", value)
@@ -102,7 +103,7 @@ async def test_reader_cannot_change_the_replica(store: Store) -> None:
 
 
 async def test_delete_returns_whether_there_was_a_key(store: Store) -> None:
-    """A delete of nothing is False and takes no revision."""
+    """Deleting a missing key does not create a revision."""
     await store.put("key", 1)
     assert await store.delete("key") is True
     assert "key" not in store
@@ -111,7 +112,7 @@ async def test_delete_returns_whether_there_was_a_key(store: Store) -> None:
 
 
 async def test_pop_returns_the_value_and_removes_it(store: Store) -> None:
-    """It works as with a dict: the value, the default, or KeyError. A stored None is a value."""
+    """As with a dict, a missing key returns the default or raises KeyError. A stored None counts as a value."""
     await store.put("key", [1])
     await store.put("none", None)
     assert await store.pop("key") == [1]
@@ -123,8 +124,8 @@ async def test_pop_returns_the_value_and_removes_it(store: Store) -> None:
     assert len(store) == 0
 
 
-async def test_setdefault_sets_only_what_is_absent(store: Store) -> None:
-    """It returns the present value of the key, as a reader would get it."""
+async def test_setdefault_sets_only_a_missing_key(store: Store) -> None:
+    """It returns the key's current value as a reader would see it, so a tuple comes back as a list."""
     assert await store.setdefault("key", (1,)) == [1]
     assert await store.setdefault("key", 2) == [1]
     assert store["key"] == [1]
@@ -132,7 +133,7 @@ async def test_setdefault_sets_only_what_is_absent(store: Store) -> None:
 
 
 async def test_increment_counts_from_zero(store: Store) -> None:
-    """An absent key counts as 0; the step may be negative, the sum large."""
+    """A missing key counts as 0. The step may be negative, and the result may exceed 64 bits."""
     assert await store.increment("n") == 1
     assert await store.increment("n", 2**70) == 2**70 + 1
     assert await store.increment("n", -(2**70)) == 1
@@ -141,7 +142,7 @@ async def test_increment_counts_from_zero(store: Store) -> None:
 
 @pytest.mark.parametrize("stored", ["1", 1.0, True, None])
 async def test_increment_of_a_non_integer_is_refused(store: Store, stored: object) -> None:
-    """Every replica rejects it, and the value stays."""
+    """The state machine rejects the command, and the value is unchanged."""
     await store.put("n", stored)
     with pytest.raises(EncodingError, match="not an int"):
         await store.increment("n")
@@ -176,7 +177,7 @@ async def test_increment_by_a_non_integer_is_refused(store: Store, by: Any) -> N
 async def test_compare_and_set_compares_as_python_does(
     store: Store, stored: object, expected: object, done: bool
 ) -> None:
-    """Decoded values are compared. None is a value, and ABSENT is not. If the values differ, no revision is taken."""
+    """Decoded values are compared. None is a value, unlike ABSENT. A failed comparison does not create a revision."""
     if stored is not ABSENT:
         await store.put("key", stored)
     before = store.revision
@@ -194,7 +195,7 @@ async def test_compare_and_set_to_absent_removes_the_key(store: Store) -> None:
 
 
 async def test_replace_compares_the_revision_of_the_last_change(store: Store) -> None:
-    """It detects a value that was changed and changed back. Revision 0 stands for a missing key."""
+    """This detects a value that was changed and then changed back. Revision 0 means that the key is missing."""
     assert await store.replace("key", "a", revision=0) is True
     seen = store.entry("key").mod_revision
     await store.put("key", "b")
@@ -206,7 +207,6 @@ async def test_replace_compares_the_revision_of_the_last_change(store: Store) ->
 
 
 async def test_an_invalid_lease_is_refused_with_a_reason(store: Store) -> None:
-    """An invalid lease is rejected with a clear error."""
     with pytest.raises(ConfigurationError, match="lease"):
         await store.put("key", 1, lease=object())  # type: ignore[arg-type]  # the mistake under test
     assert store.revision == 0
@@ -215,8 +215,7 @@ async def test_an_invalid_lease_is_refused_with_a_reason(store: Store) -> None:
 # -- many keys ---------------------------------------------------------------------------------------------------------
 
 
-async def test_update_is_one_revision(store: Store) -> None:
-    """All keys share the revision that is returned."""
+async def test_update_writes_all_keys_at_one_revision(store: Store) -> None:
     await store.put("a", 0)
     assert await store.update({"a": 1, "b": (2,), "": None}) == 2
     assert {"": None, "a": 1, "b": [2]} == dict(store.local)
@@ -262,8 +261,10 @@ SMALL = Settings(
 
 
 @pytest.mark.parametrize("settings", [SMALL])
-async def test_delete_prefix_goes_on_beyond_the_limit_of_a_command(store: Store, replicator: LocalReplicator) -> None:
-    """More keys than operations_per_command_max take several commands, each with a revision."""
+async def test_delete_prefix_splits_a_large_deletion_into_several_commands(
+    store: Store, replicator: LocalReplicator
+) -> None:
+    """Each command deletes at most ``operations_per_command_max`` keys, and creates its own revision."""
     for start in range(0, 25, 5):
         await store.update({f"k{n:02}": n for n in range(start, start + 5)})
     before = store.revision
@@ -291,10 +292,9 @@ async def test_delete_prefix_goes_on_beyond_the_limit_of_a_command(store: Store,
         (lambda store: store.update({f"k{n}": n for n in range(11)}), "operations_per_command_max"),
     ],
 )
-async def test_limits_are_named_and_nothing_is_proposed(
+async def test_exceeding_a_limit_names_the_setting_and_changes_nothing(
     store: Store, call: Callable[[Store], Awaitable[object]], limit: str
 ) -> None:
-    """ValueTooLargeError has the name of the setting, and the map does not change."""
     with pytest.raises(ValueTooLargeError, match=limit):
         await call(store)
     assert store.revision == 0
@@ -315,7 +315,7 @@ async def test_limits_are_named_and_nothing_is_proposed(
     ],
 )
 async def test_an_encoding_error_names_the_key(store: Store, call: Callable[[Store], Awaitable[object]]) -> None:
-    """The error has the key, because an update may have a thousand."""
+    """An update may contain a thousand keys, so the caller needs to know which one failed."""
     with pytest.raises(
         EncodingError, match="a value for 'here' cannot be stored: a value of type complex is not plain"
     ):
@@ -333,17 +333,15 @@ async def test_an_encoding_error_names_the_key(store: Store, call: Callable[[Sto
         lambda store: store.compare_and_set("a", "v" * 1900, "w" * 1900),
     ],
 )
-async def test_command_of_values_that_fit_may_be_too_large(
+async def test_values_within_their_limit_can_together_exceed_the_command_limit(
     store: Store, call: Callable[[Store], Awaitable[object]]
 ) -> None:
-    """Values within their limits may exceed command_bytes_max together."""
     with pytest.raises(ValueTooLargeError, match="command_bytes_max"):
         await call(store)
 
 
 @pytest.mark.parametrize("settings", [SMALL])
-async def test_limits_can_be_reached(store: Store) -> None:
-    """Values of exactly the limit are accepted."""
+async def test_sizes_exactly_at_the_limits_are_accepted(store: Store) -> None:
     await store.put("k" * 8, "v" * 62)
     await store.update({f"k{n}": n for n in range(10)})
     assert len(store) == 11
@@ -384,7 +382,7 @@ async def test_nan_equals_nan_in_compare_and_set(store: Store, value: object) ->
 
 
 async def test_a_nan_is_compared_with_the_newest_value(store: Store, replicator: LocalReplicator) -> None:
-    """This also holds if this replica is behind, or changes while the command is sent."""
+    """This holds even if the local replica is behind, or changes while the command is in flight."""
     await store.put("a", [NAN, 0])
     replicator.fall_behind()
     replicator.sweep(commands.encode_put(b"a", encode_value([NAN, 1], 100)))
@@ -404,8 +402,8 @@ async def test_a_nan_is_compared_with_the_newest_value(store: Store, replicator:
     assert [2] == store["a"][1:]
 
 
-async def test_everything_else_is_equal_as_in_python_beside_a_nan(store: Store) -> None:
-    """1 == 1.0 == True, and 0.0 == -0.0. Two nans do not equal one."""
+async def test_values_next_to_a_nan_are_still_compared_as_in_python(store: Store) -> None:
+    """1 == 1.0 == True, and 0.0 == -0.0. A set of two NaNs does not equal a set of one."""
     await store.put("a", [1, 0.0, NAN])
     assert await store.compare_and_set("a", [True, -0.0, NAN], [NAN, NAN])
     assert not await store.compare_and_set("a", [NAN], 1)
@@ -432,8 +430,10 @@ KEYED: list[Callable[[Store, Any], Awaitable[object]]] = [
 
 @pytest.mark.parametrize("call", KEYED)
 @pytest.mark.parametrize("key", [None, 5, b"bytes", ("a",), 1 << 20_000, "\ud800"], ids=lambda key: repr(type(key)))
-async def test_keys_are_str(store: Store, call: Callable[[Store, Any], Awaitable[object]], key: object) -> None:
-    """Every operation rejects other types, and lone surrogates, also in scopes."""
+async def test_keys_must_be_valid_strings(
+    store: Store, call: Callable[[Store, Any], Awaitable[object]], key: object
+) -> None:
+    """Every operation rejects other types and lone surrogates, with or without a scope."""
     for view in (store, store.scoped("scope/")):
         with pytest.raises(EncodingError):
             await call(view, key)
@@ -456,7 +456,7 @@ class Word(str):
 
 
 @pytest.mark.parametrize("red", [Colour.RED, Fruit.APPLE, Word("red")], ids=["StrEnum", "str, Enum", "subclass"])
-async def test_a_member_of_a_str_enum_stands_for_its_value(store: Store, red: str) -> None:
+async def test_a_str_enum_member_is_treated_as_its_value(store: Store, red: str) -> None:
     """This holds for keys and prefixes. The stored key is the plain str."""
     told: list[object] = []
     for view in (store, store.scoped(red)):
@@ -477,8 +477,8 @@ async def test_a_member_of_a_str_enum_stands_for_its_value(store: Store, red: st
 
 
 @pytest.mark.parametrize("key", ["", "\0", "ключ", "🔑", "\uffff", "\U0010ffff"])
-async def test_any_text_is_a_key(store: Store, key: str) -> None:
-    """This includes the empty str."""
+async def test_any_unicode_string_is_a_valid_key(store: Store, key: str) -> None:
+    """This includes the empty string."""
     await store.put(key, 1)
     assert key in store
     assert list(store) == [key]
@@ -510,7 +510,7 @@ async def test_get_waits_for_what_was_committed_before(
     assert got == ["new"]
 
 
-async def test_get_of_nothing_is_the_default(store: Store) -> None:
+async def test_get_returns_the_default_for_a_missing_key(store: Store) -> None:
     """The default is None unless it is given. A stored None is returned as a value."""
     await store.put("none", None)
     assert await store.get("key") is None
@@ -519,7 +519,7 @@ async def test_get_of_nothing_is_the_default(store: Store) -> None:
 
 
 async def test_get_at_a_past_revision_is_a_local_read(store: Store, replicator: LocalReplicator) -> None:
-    """The past is read without a request to another peer, missing keys included."""
+    """No read barrier is needed, even if the key was missing at that revision."""
     for value in "abc":
         await store.put("key", value)
     await store.delete("key")
@@ -528,8 +528,8 @@ async def test_get_at_a_past_revision_is_a_local_read(store: Store, replicator: 
     assert replicator.barriers == 0
 
 
-async def test_get_below_the_history_is_compacted(store: Store, replicator: LocalReplicator) -> None:
-    """The error has the oldest revision that can still be read."""
+async def test_get_at_a_compacted_revision_raises_compacted_error(store: Store, replicator: LocalReplicator) -> None:
+    """The error carries the oldest revision that can still be read."""
     for value in "abc":
         await store.put("key", value)
     replicator.compact(2)
@@ -539,8 +539,8 @@ async def test_get_below_the_history_is_compacted(store: Store, replicator: Loca
     assert await store.get("key", revision=2) == "b"
 
 
-async def test_get_at_a_revision_that_this_replica_has_not_reached(store: Store, replicator: LocalReplicator) -> None:
-    """It waits for the replica. A revision that does not exist is an error, after a barrier."""
+async def test_get_at_a_future_revision_raises_after_a_read_barrier(store: Store, replicator: LocalReplicator) -> None:
+    """The barrier rules out that the local replica is merely behind."""
     await store.put("key", "a")
     with pytest.raises(ConfigurationError, match="future"):
         await store.get("key", revision=2)
@@ -548,8 +548,8 @@ async def test_get_at_a_revision_that_this_replica_has_not_reached(store: Store,
 
 
 @pytest.mark.parametrize("revision", [-1, 1.0, True, "1"])
-async def test_revisions_are_natural_numbers(store: Store, revision: Any) -> None:
-    """Others are rejected before a request is sent."""
+async def test_a_revision_must_be_a_non_negative_int(store: Store, revision: Any) -> None:
+    """Invalid revisions are rejected before a request is sent."""
     with pytest.raises(ConfigurationError, match="revision"):
         await store.get("key", revision=revision)
     with pytest.raises(ConfigurationError, match="revision"):
@@ -557,7 +557,7 @@ async def test_revisions_are_natural_numbers(store: Store, revision: Any) -> Non
 
 
 async def test_barrier_makes_reads_fresh(store: Store, replicator: LocalReplicator, nursery: trio.Nursery) -> None:
-    """It returns when this replica has what was committed before."""
+    """It returns once the local replica has applied everything that was committed before the call."""
     replicator.fall_behind()
     replicator.sweep(commands.encode_put(b"key", b"\x01"))
     seen: list[object] = []
@@ -604,14 +604,12 @@ async def test_every_call_is_a_checkpoint(store: Store, call: Callable[[Store], 
 async def test_every_call_on_a_closed_cluster_raises(
     store: Store, replicator: LocalReplicator, call: Callable[[Store], Awaitable[object]]
 ) -> None:
-    """Each raises ClusterClosedError, and none hangs."""
     replicator.close()
     with pytest.raises(ClusterClosedError):
         await call(store)
 
 
-async def test_concurrent_increments_all_count(store: Store) -> None:
-    """Operations of many tasks each take effect once."""
+async def test_concurrent_increments_each_take_effect_once(store: Store) -> None:
     async with trio.open_nursery() as tasks:
         for _ in range(50):
             tasks.start_soon(store.increment, "n")
@@ -621,15 +619,15 @@ async def test_concurrent_increments_all_count(store: Store) -> None:
 # -- other names -------------------------------------------------------------------------------------------------------
 
 
-def test_absent_is_one_object() -> None:
-    """It is the same object after a copy or a pickle, and has a readable repr."""
+def test_absent_is_a_singleton() -> None:
+    """It keeps its identity when copied or pickled, and has a readable repr."""
     assert repr(ABSENT) == "replikv.ABSENT"
     assert copy.deepcopy(ABSENT) is ABSENT
     assert pickle.loads(pickle.dumps(ABSENT)) is ABSENT
 
 
 async def test_entry_versions_restart_after_a_delete(store: Store) -> None:
-    """create_revision and version begin again when a deleted key is put again."""
+    """``create_revision`` and ``version`` are reset when a deleted key is recreated."""
     await store.put("key", "a")
     await store.put("other", 0)
     await store.put("key", "b")
@@ -642,7 +640,7 @@ async def test_entry_versions_restart_after_a_delete(store: Store) -> None:
 
 
 async def test_an_empty_update_raises_on_a_closed_cluster(store: Store, replicator: LocalReplicator) -> None:
-    """An update of no keys sends nothing, but raises the same errors on a closed cluster."""
+    """An empty update proposes nothing, but still fails like any other write."""
     assert 0 == await store.update({})
     replicator.close()
     with pytest.raises(ClusterClosedError):

@@ -1,4 +1,4 @@
-"""Leases on a cluster of one: arguments, keys, and the end of a block."""
+"""Leases on a single node: arguments, attached keys, and exiting the ``lease()`` context manager."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from replikv.store.txn import Compare, Put, Txn
 
 
 async def test_every_call_that_sets_a_key_takes_a_lease(store: Store) -> None:
-    """It accepts the object of a block or an id. A key that is put again without a lease is detached."""
+    """The lease can be a Lease object or an ID. Overwriting a key without a lease detaches it."""
     async with store.lease(ttl_s=5) as lease:
         await store.put("put", 1, lease=lease)
         await store.put("number", 1, lease=lease.id)
@@ -48,8 +48,8 @@ async def test_every_call_that_sets_a_key_takes_a_lease(store: Store) -> None:
     assert 0.0 == lease.remaining_s
 
 
-async def test_compare_and_set_to_nothing_needs_no_lease(store: Store) -> None:
-    """A deleted key has no lease."""
+async def test_a_conditional_delete_detaches_the_key_from_its_lease(store: Store) -> None:
+    """Revoking the lease afterwards deletes nothing, and so creates no revision."""
     async with store.lease() as lease:
         await store.put("key", 1, lease=lease)
         assert await store.compare_and_set("key", 1, ABSENT, lease=lease)
@@ -75,8 +75,8 @@ async def test_attach_and_detach_keep_the_value(store: Store) -> None:
     assert (1, None) == (store["key"], store.entry("key").lease)
 
 
-async def test_the_calls_on_a_lease_that_is_gone(store: Store) -> None:
-    """Revoking it again returns False; all other calls raise LeaseExpiredError."""
+async def test_using_a_revoked_lease_raises_lease_expired_error(store: Store) -> None:
+    """Only revoking it again does not raise, and returns False."""
     lease = await store.grant_lease(10)
     assert 10.0 == await store.keep_alive(lease)
     assert await store.revoke_lease(lease)
@@ -91,8 +91,8 @@ async def test_the_calls_on_a_lease_that_is_gone(store: Store) -> None:
             await call
 
 
-async def test_revoking_many_keys_takes_several_steps(nursery: trio.Nursery) -> None:
-    """All of them are deleted when the call returns."""
+async def test_revoking_a_large_lease_deletes_all_its_keys_before_returning(nursery: trio.Nursery) -> None:
+    """Deleting this many keys takes several steps."""
     replicator = LocalReplicator(nursery)
     nursery.start_soon(replicator.run)
     store = Store(replicator, None)  # type: ignore[arg-type]  # there are no watches
@@ -104,8 +104,8 @@ async def test_revoking_many_keys_takes_several_steps(nursery: trio.Nursery) -> 
 
 
 @pytest.mark.parametrize("ttl_s", [0, -1, 0.19, math.nan, math.inf, 1e9, "10", None, True])
-async def test_a_time_to_live_is_checked(store: Store, ttl_s: float) -> None:
-    """It must be a number of seconds, from two heartbeats to 49 days. The error has both limits."""
+async def test_an_invalid_ttl_is_rejected(store: Store, ttl_s: float) -> None:
+    """A TTL is a number of seconds between two heartbeats and 49 days. The error states both limits."""
     with pytest.raises(ConfigurationError, match=r"ttl_s must be a number of seconds from 0\.2 .* to 4294967"):
         await store.grant_lease(ttl_s)
     with pytest.raises(ConfigurationError, match="ttl_s"):
@@ -113,8 +113,7 @@ async def test_a_time_to_live_is_checked(store: Store, ttl_s: float) -> None:
 
 
 @pytest.mark.parametrize("lease", [0, -1, 1 << 64, True, "1", 1.0])
-async def test_a_lease_is_checked(store: Store, lease: int) -> None:
-    """Invalid leases are rejected before anything is proposed."""
+async def test_an_invalid_lease_id_is_rejected_before_anything_is_proposed(store: Store, lease: int) -> None:
     position = store._replicator.replica.position
     for call in (
         store.put("key", 1, lease=lease),
@@ -130,7 +129,7 @@ async def test_a_lease_is_checked(store: Store, lease: int) -> None:
 
 
 async def test_leases_are_rejected_until_all_members_support_them(store: Store, replicator: LocalReplicator) -> None:
-    """Older members would not handle such a command alike, so replicas would differ. The call is rejected."""
+    """Older members would apply such a command differently, so the replicas would diverge."""
     replicator.leader, replicator.replica = Replica(), Replica()  # of a cluster that has members of an older version
     for call in (
         store.put("key", 1, lease=1),
@@ -184,8 +183,8 @@ async def test_listing_the_keys_of_a_lease_is_linearizable(
     assert [("key",)] == [status.keys for status in found]
 
 
-async def test_a_lease_ends_with_its_block(store: Store) -> None:
-    """A later put with it raises an error, also if the cluster has not applied the end yet."""
+async def test_a_lease_cannot_be_used_after_its_with_block_exits(store: Store) -> None:
+    """The put raises without being proposed, so this holds even if the revocation has not been applied yet."""
     async with store.lease() as lease:
         pass
     position = store._replicator.replica.position
@@ -194,8 +193,8 @@ async def test_a_lease_ends_with_its_block(store: Store) -> None:
     assert position == store._replicator.replica.position
 
 
-async def test_in_a_scope_keys_are_relative(store: Store) -> None:
-    """Leases belong to the whole map. A scope accepts all of them, but lists only its own keys."""
+async def test_a_scope_accepts_any_lease_but_lists_only_its_own_keys(store: Store) -> None:
+    """Leases belong to the whole map. The listed keys are relative to the scope."""
     scope = store.scoped("scope/")
     async with store.lease() as lease:
         await scope.put("in", 1, lease=lease)
@@ -209,8 +208,8 @@ async def test_in_a_scope_keys_are_relative(store: Store) -> None:
     assert 0 == len(store)
 
 
-async def test_an_error_of_the_body_is_not_wrapped(store: Store) -> None:
-    """It is not wrapped in a group, and the lease is revoked first."""
+async def test_an_exception_in_the_with_block_propagates_unwrapped(store: Store) -> None:
+    """The exception is not wrapped in an ExceptionGroup, and the lease is revoked first."""
     error = LookupError("the body's own")
     with pytest.raises(LookupError) as caught:  # noqa: PT012  # the block is the point
         async with store.lease() as lease:
@@ -220,8 +219,8 @@ async def test_an_error_of_the_body_is_not_wrapped(store: Store) -> None:
     assert 0 == len(store)
 
 
-async def test_a_cancelled_body_still_revokes_its_lease(store: Store) -> None:
-    """This happens in a shield, before the cancellation continues."""
+async def test_a_cancelled_with_block_still_revokes_its_lease(store: Store) -> None:
+    """The revocation is shielded, and completes before the cancellation propagates."""
     with trio.CancelScope() as scope:
         async with store.lease() as lease:
             await store.put("key", 1, lease=lease)
@@ -231,10 +230,10 @@ async def test_a_cancelled_body_still_revokes_its_lease(store: Store) -> None:
     assert 0 == len(store)
 
 
-async def test_leaving_waits_for_the_revocation_for_a_bounded_time(
+async def test_exiting_waits_a_bounded_time_for_the_revocation(
     replicator: LocalReplicator, store: Store, autojump_clock: trio.abc.Clock, settings: Settings
 ) -> None:
-    """If the cluster does not answer, the block ends after ``shutdown_timeout_s``, without an error."""
+    """If the cluster does not respond, the ``with`` block exits without an error after ``shutdown_timeout_s``."""
     async with store.lease(ttl_s=60):
         replicator.held = True
         left = trio.current_time()
@@ -242,10 +241,10 @@ async def test_leaving_waits_for_the_revocation_for_a_bounded_time(
     replicator.release()
 
 
-async def test_a_lease_that_was_granted_slowly_is_kept_alive_first(
+async def test_a_slowly_granted_lease_is_renewed_before_the_with_block_starts(
     replicator: LocalReplicator, nursery: trio.Nursery, store: Store, autojump_clock: trio.abc.Clock
 ) -> None:
-    """So the body begins with most of the time left."""
+    """The holder therefore starts with most of the TTL left."""
 
     async def release() -> None:
         await trio.sleep(8)
@@ -258,10 +257,10 @@ async def test_a_lease_that_was_granted_slowly_is_kept_alive_first(
         await trio.sleep(20)
 
 
-async def test_the_holder_counts_from_its_grant_request(
+async def test_the_holder_measures_the_ttl_from_when_it_sent_the_grant_request(
     replicator: LocalReplicator, nursery: trio.Nursery, store: Store, autojump_clock: trio.abc.Clock
 ) -> None:
-    """The leader may have granted it at once, and the answer may have taken long."""
+    """The leader may have granted the lease immediately, with only the response being delayed."""
 
     async def release() -> None:
         await trio.sleep(2)
@@ -273,10 +272,12 @@ async def test_the_holder_counts_from_its_grant_request(
         assert pytest.approx(4.5 - 2.0) == lease.remaining_s
 
 
-async def test_the_holder_counts_from_its_renewal_request(
+async def test_the_holder_measures_the_ttl_from_when_it_sent_the_renewal_request(
     replicator: LocalReplicator, store: Store, autojump_clock: trio.abc.Clock
 ) -> None:
-    """The leader may count from the arrival of the request, not from its answer. A tenth of the time is not used."""
+    """The leader measures from the request's arrival, not from its response. The holder relies on only 90% of
+    the TTL.
+    """
     async with store.lease(ttl_s=6) as lease:
         replicator.answer_after_s = 2.0
         await trio.sleep(2.5)  # asked after 0.5 s, answered 2 s later
@@ -284,11 +285,10 @@ async def test_the_holder_counts_from_its_renewal_request(
         assert pytest.approx(5.4 - 2.0) == lease.remaining_s
 
 
-async def test_answers_that_come_too_late_do_not_help(
+async def test_late_renewal_responses_do_not_keep_the_lease_alive(
     replicator: LocalReplicator, store: Store, autojump_clock: trio.abc.Clock
 ) -> None:
-    """If answers take longer than the holder's time, the body is cancelled nine tenths of ``ttl_s`` after the
-    request."""
+    """The holder is cancelled 90% of ``ttl_s`` after it sent the last request that was answered in time."""
     with pytest.raises(LeaseExpiredError, match=r"in the last 5\.4 s"):  # noqa: PT012  # the block is the point
         async with store.lease(ttl_s=6):
             started = trio.current_time()
@@ -297,8 +297,8 @@ async def test_answers_that_come_too_late_do_not_help(
     assert pytest.approx(5.4) == trio.current_time() - started
 
 
-async def test_a_lease_may_be_revoked_within_its_block(store: Store) -> None:
-    """Its keys are deleted, the body continues, and the block raises nothing."""
+async def test_a_lease_can_be_revoked_inside_its_with_block(store: Store) -> None:
+    """Its keys are deleted, and the holder is neither cancelled nor given an error."""
     async with store.lease() as lease:
         await store.put("key", 1, lease=lease)
         assert await lease.revoke()
@@ -306,10 +306,10 @@ async def test_a_lease_may_be_revoked_within_its_block(store: Store) -> None:
         assert not await lease.revoke()
 
 
-async def test_a_cancelled_body_that_revokes_gets_the_error(
+async def test_revoking_a_lost_lease_during_cleanup_does_not_suppress_the_error(
     store: Store, replicator: LocalReplicator, autojump_clock: trio.abc.Clock
 ) -> None:
-    """The body was cancelled before its end: the block raises although the body has revoked the lease."""
+    """The holder was cancelled before it finished, so the ``with`` block must still raise LeaseExpiredError."""
     done = False
     with pytest.raises(LeaseExpiredError, match="lease 1 no longer exists"):  # noqa: PT012  # the block is the point
         async with store.lease(ttl_s=3) as lease:
@@ -323,14 +323,14 @@ async def test_a_cancelled_body_that_revokes_gets_the_error(
 
 
 @pytest.mark.parametrize("ttl_ms", [0, 3000])
-async def test_an_answer_after_a_revocation_has_no_effect(
+async def test_a_renewal_response_that_arrives_after_revoke_is_ignored(
     store: Store,
     replicator: LocalReplicator,
     autojump_clock: trio.abc.Clock,
     monkeypatch: pytest.MonkeyPatch,
     ttl_ms: int,
 ) -> None:
-    """A late answer may report a renewal, or that the lease does not exist. The body continues."""
+    """Whether the response reports a renewal or a missing lease, the holder is not cancelled."""
     arrived = trio.Event()
 
     async def query_lease(lease: int, *, renew: bool) -> tuple[float, int, int]:
@@ -349,9 +349,10 @@ async def test_an_answer_after_a_revocation_has_no_effect(
     assert done
 
 
-async def test_the_process_knows_the_leases_that_its_blocks_hold(store: Store, replicator: LocalReplicator) -> None:
-    """It knows them from before the body until the lease has surely ended. Leases of ``grant_lease`` are not
-    included."""
+async def test_the_process_tracks_the_leases_held_by_its_with_blocks(store: Store, replicator: LocalReplicator) -> None:
+    """A lease is tracked from before the block starts until it is known to be gone. Leases from ``grant_lease`` are not
+    tracked.
+    """
     await store.grant_lease(ttl_s=10)
     async with store.lease(ttl_s=10) as first, store.lease(ttl_s=10) as second:
         assert {first.id, second.id} == replicator.held_leases
@@ -360,8 +361,10 @@ async def test_the_process_knows_the_leases_that_its_blocks_hold(store: Store, r
     assert set() == replicator.held_leases
 
 
-async def test_a_revoked_lease_ends_its_block(store: Store, autojump_clock: trio.abc.Clock) -> None:
-    """If another process has revoked it, the next renewal detects that, after at most a third of the time."""
+async def test_a_holder_is_cancelled_when_its_lease_is_revoked_elsewhere(
+    store: Store, autojump_clock: trio.abc.Clock
+) -> None:
+    """The next renewal detects the revocation, within a third of the TTL."""
     started = trio.current_time()
     with pytest.raises(LeaseExpiredError, match="lease 1 no longer exists"):  # noqa: PT012  # the block is the point
         async with store.lease(ttl_s=9) as lease:
@@ -370,18 +373,20 @@ async def test_a_revoked_lease_ends_its_block(store: Store, autojump_clock: trio
     assert trio.current_time() - started <= 3.1
 
 
-async def test_a_closed_cluster_ends_its_blocks(
+async def test_closing_the_cluster_cancels_lease_holders(
     replicator: LocalReplicator, store: Store, autojump_clock: trio.abc.Clock
 ) -> None:
-    """The body is cancelled, because the lease is not renewed any more."""
+    """Their leases are no longer renewed."""
     with pytest.raises(ClusterClosedError):  # noqa: PT012  # the block is the point
         async with store.lease(ttl_s=9):
             replicator.close()
             await trio.sleep_forever()
 
 
-async def test_a_body_that_blocks_for_too_long_gets_the_error(store: Store, mock_clock: trio.testing.MockClock) -> None:
-    """Without a checkpoint, it cannot be cancelled, so the block raises the error at its end."""
+async def test_a_holder_that_blocks_past_its_ttl_gets_the_error_on_exit(
+    store: Store, mock_clock: trio.testing.MockClock
+) -> None:
+    """Without a checkpoint the holder cannot be cancelled, so the error is raised when the ``with`` block exits."""
     with pytest.raises(LeaseExpiredError, match="could not be kept alive"):
         async with store.lease(ttl_s=5):
             mock_clock.jump(4.6)
@@ -390,7 +395,7 @@ async def test_a_body_that_blocks_for_too_long_gets_the_error(store: Store, mock
 async def test_leases_do_not_use_the_wall_clock(
     store: Store, autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The time of day may jump without an effect. Elsewhere, locks depended on the clocks of their callers."""
+    """Wall-clock jumps have no effect. In other systems, locks have depended on their callers' clocks."""
     times = iter(range(10**9, 0, -(10**7)))
     monkeypatch.setattr("time.time", lambda: float(next(times)))
     monkeypatch.setattr("time.time_ns", lambda: next(times) * 10**9)
@@ -414,8 +419,8 @@ WAYS_TO_KEEP: dict[str, Callable[[Store, str], Awaitable[object]]] = {
 
 
 @pytest.mark.parametrize("way", WAYS_TO_KEEP)
-async def test_a_key_keeps_its_lease_when_asked(store: Store, way: str) -> None:
-    """A key without a lease stays without one. Each kind of put takes one revision."""
+async def test_writing_with_keep_preserves_the_lease_of_a_key(store: Store, way: str) -> None:
+    """A key without a lease stays without one. Each kind of write creates exactly one revision."""
     lease = await store.grant_lease(60.0)
     await store.put("leased", 1, lease=lease)
     await store.put("plain", 1)
@@ -457,7 +462,7 @@ async def install_later(replicator: LocalReplicator) -> None:
 async def test_keep_uses_the_lease_that_the_key_has_at_commit(
     store: Store, replicator: LocalReplicator, autojump_clock: trio.abc.Clock
 ) -> None:
-    """It may differ from the one in this replica at the call."""
+    """That lease may differ from the one that the local replica showed at the time of the call."""
     old, new = await store.grant_lease(60.0), await store.grant_lease(60.0)
     await store.put("a", 1, lease=old)
     replicator.fall_behind()
@@ -468,8 +473,7 @@ async def test_keep_uses_the_lease_that_the_key_has_at_commit(
     assert (2, new) == (store["a"], store.entry("a").lease)
 
 
-async def test_a_branch_that_is_not_taken_needs_no_lease_to_keep(store: Store) -> None:
-    """A missing key is an error only if its put is done."""
+async def test_keep_on_a_missing_key_is_allowed_in_a_branch_that_is_not_taken(store: Store) -> None:
     found = await store.txn([Compare.version("a", ">", 0)], [Put("a", 1, KEEP)], [Put("b", 1)])
     assert (False, (1,), ["b"]) == (found.succeeded, found.results, list(store))
     assert not await store.replace("a", 1, revision=7, lease=KEEP)
@@ -477,7 +481,7 @@ async def test_a_branch_that_is_not_taken_needs_no_lease_to_keep(store: Store) -
 
 @pytest.mark.parametrize("settings", [Settings(operations_per_command_max=10)])
 async def test_kept_leases_count_towards_the_operation_limit(store: Store) -> None:
-    """The added comparisons count as operations."""
+    """``KEEP`` adds comparisons to the command, and they count as operations."""
     await store.update({str(number): 1 for number in range(4)})
     await store.update({str(number): 2 for number in range(3)}, lease=KEEP)
     with pytest.raises(ValueTooLargeError, match="more than 10 comparisons and operations"):
@@ -486,8 +490,8 @@ async def test_kept_leases_count_towards_the_operation_limit(store: Store) -> No
         await store.setdefault("a", 1, lease=KEEP)
 
 
-async def test_a_lease_that_is_kept_takes_one_depth_of_transactions(store: Store) -> None:
-    """So 15 nested transactions are possible instead of 16."""
+async def test_keep_uses_up_one_level_of_transaction_nesting(store: Store) -> None:
+    """That leaves 15 levels instead of 16."""
     await store.put("a", 1)
     operation: Put | Txn = Put("a", 2, KEEP)
     for _ in range(14):
@@ -497,9 +501,7 @@ async def test_a_lease_that_is_kept_takes_one_depth_of_transactions(store: Store
         await store.txn([], [Txn([], [operation])])
 
 
-async def test_a_typed_map_keeps_leases_as_well(store: Store) -> None:
-    """It also accepts ``KEEP``."""
-
+async def test_a_typed_map_accepts_keep(store: Store) -> None:
     @dataclasses.dataclass
     class Worker:
         busy: bool
@@ -513,8 +515,8 @@ async def test_a_typed_map_keeps_leases_as_well(store: Store) -> None:
     assert (Worker(True), lease) == (workers["a"], workers.entry("a").lease)
 
 
-async def test_an_id_can_be_chosen(store: Store) -> None:
-    """Keys can be attached to it, and it can be revoked, by that id."""
+async def test_the_caller_can_choose_the_lease_id(store: Store) -> None:
+    """The ID works like any other, and can be granted again only after it is revoked."""
     assert 77 == await store.grant_lease(10, id=77)
     await store.put("key", 1, lease=77)
     with pytest.raises(LeaseExistsError, match="lease 77 already exists"):
@@ -526,15 +528,14 @@ async def test_an_id_can_be_chosen(store: Store) -> None:
 
 
 @pytest.mark.parametrize("chosen", [0, -1, 1.0, True, "1", 2**48, 2**63])
-async def test_a_chosen_id_is_checked(store: Store, chosen: Any) -> None:
-    """An invalid id raises an error at the call."""
+async def test_an_invalid_chosen_lease_id_is_rejected(store: Store, chosen: Any) -> None:
     with pytest.raises(ConfigurationError, match="id"):
         await store.grant_lease(10, id=chosen)
     assert [] == store.leases()
 
 
 async def test_all_leases_are_listed(store: Store) -> None:
-    """They are sorted by id, also in scopes. Leases that are ending are left out."""
+    """They are sorted by ID, and a scope lists the same ones. Revoked leases are omitted."""
     assert [] == store.leases()
     granted = [await store.grant_lease(10, id=77), await store.grant_lease(10), await store.grant_lease(10, id=5)]
     assert sorted(granted) == store.leases() == store.scoped("scope/").leases()

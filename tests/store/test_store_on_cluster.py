@@ -1,4 +1,4 @@
-"""The most important promises on a real cluster of one, with log, driver and sessions."""
+"""The store's main guarantees on a real single-node cluster, with its log, driver and sessions."""
 
 from __future__ import annotations
 
@@ -15,8 +15,7 @@ from replikv import ABSENT, Change, Cluster, ClusterClosedError, Store
 from replikv.store import reads, store
 
 
-async def test_operations_agree_with_their_replica() -> None:
-    """When an operation returns, the replica has applied it once."""
+async def test_each_operation_is_applied_locally_exactly_once_before_it_returns() -> None:
     async with Cluster("a") as cluster:
         store = cluster.store
         assert await store.put("a", (1,)) == 1
@@ -66,8 +65,8 @@ async def test_watch_continues_after_a_restart(tmp_path: Path) -> None:
             assert [3, 4, 5, 6, 7] == [(await anext(changes)).value for _ in range(5)]
 
 
-async def test_leaving_the_cluster_ends_watches_and_subscriptions() -> None:
-    """A reader outside the block gets ClusterClosedError, and does not hang."""
+async def test_shutting_down_the_cluster_closes_watches_and_subscriptions() -> None:
+    """A reader that outlives the cluster gets ClusterClosedError instead of hanging."""
     seen: list[Change] = []
     ended: list[Exception] = []
 
@@ -90,8 +89,7 @@ async def test_leaving_the_cluster_ends_watches_and_subscriptions() -> None:
     assert len(seen) == len(ended) == 1
 
 
-async def test_examples_in_the_docstrings() -> None:
-    """They have the documented results."""
+async def test_the_docstring_examples_pass_as_doctests() -> None:
     async with Cluster("a") as cluster:
         await cluster.store.update({"feature/dark-mode": True, "feature/search": "beta"})
         finder = doctest.DocTestFinder(exclude_empty=True)

@@ -1,4 +1,4 @@
-"""Transactions of a store: arguments, results and errors, and functions that run again after a conflict."""
+"""``txn`` and ``transact``: arguments, results, errors, and retries after a conflict."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ NO_KEY: Any = 1
 # -- txn ---------------------------------------------------------------------------------------------------------------
 
 
-async def test_each_operation_has_its_result(store: Store) -> None:
-    """Results have the order of the operations. The TxnResult is true if its comparisons were."""
+async def test_txn_returns_one_result_per_operation_in_order(store: Store) -> None:
+    """The TxnResult is truthy if all comparisons held."""
     await store.update({"a": 1, "b/1": 2, "b/2": 3})
     result = await store.txn(
         [Compare.value("a", "==", 1), Compare.version(None, "==", 1, prefix="b/")],
@@ -73,8 +73,8 @@ async def test_each_operation_has_its_result(store: Store) -> None:
     assert {"c": {"x": [1, 2]}} == dict(store.items())
 
 
-async def test_otherwise_is_done_when_a_comparison_does_not_hold(store: Store) -> None:
-    """The lock is taken, so its holder is returned in the same round trip."""
+async def test_the_otherwise_branch_runs_when_a_comparison_fails(store: Store) -> None:
+    """The lock is already taken, so its holder is returned in the same round trip."""
     await store.put("lock", "somebody")
     for _ in range(2):
         result = await store.txn([Compare.version("lock", "==", 0)], [Put("lock", "me")], [Get("lock")])
@@ -133,8 +133,7 @@ async def test_transactions_put_and_compare_leases(store: Store) -> None:
         (lambda: Compare.value("k", "<", ABSENT), "ABSENT cannot be ordered"),
     ],
 )
-def test_invalid_comparisons_are_refused(make: Callable[[], Compare], words: str) -> None:
-    """They raise an error when they are created."""
+def test_invalid_comparisons_are_rejected_when_they_are_created(make: Callable[[], Compare], words: str) -> None:
     with pytest.raises(ConfigurationError, match=words):
         make()
 
@@ -169,15 +168,14 @@ async def test_invalid_transactions_are_refused(
     assert 0 == store.revision
 
 
-async def test_a_duplicate_key_is_named(store: Store) -> None:
-    """The error has the key relative to the scope."""
+async def test_a_duplicate_key_error_names_the_key_relative_to_the_scope(store: Store) -> None:
     with pytest.raises(DuplicateKeyError) as caught:
         await store.scoped("scope/").txn([], [Put("k", 1), Put("k", 2)])
     assert "k" == caught.value.key
 
 
-async def test_nesting_is_limited(store: Store) -> None:
-    """The check at the caller also ends for a list that contains itself."""
+async def test_transactions_nest_at_most_16_levels_deep(store: Store) -> None:
+    """The limit also ensures that the caller's validation terminates on a list that contains itself."""
     txn = Txn([], [Get("a")])
     for _ in range(15):
         txn = Txn([], [txn])
@@ -187,7 +185,7 @@ async def test_nesting_is_limited(store: Store) -> None:
 
 
 async def test_a_transaction_over_too_many_keys_is_refused(store: Store) -> None:
-    """Every replica rejects it, because the caller does not know the number of keys in the range."""
+    """The state machine rejects it, because the caller cannot know how many keys the range contains."""
     for number in range(2):
         await store.update({f"k{number}/{each}": each for each in range(1000)})
     for operation in (GetRange("k"), DeleteRange("k")):
@@ -207,7 +205,7 @@ def add(tx: Transaction, key: str, number: int = 1) -> int:
 
 
 async def test_a_function_is_run_as_a_transaction(store: Store) -> None:
-    """It gets its arguments, all its writes have one revision, and its result is returned."""
+    """The function receives its arguments, all its writes share one revision, and its result is returned."""
 
     def swap(tx: Transaction, left: str, right: str) -> tuple[Any, Any]:
         pair = tx[left], tx[right]
@@ -258,7 +256,7 @@ async def test_a_function_sees_one_revision_and_its_own_writes(store: Store) -> 
 
 
 async def test_a_function_is_retried_after_a_conflict(store: Store, replicator: LocalReplicator) -> None:
-    """It reads the state with the conflicting change, so no update is lost."""
+    """The retry sees the conflicting change, so no update is lost."""
     replicator.held = True
     runs: list[int] = []
 
@@ -334,9 +332,7 @@ def _encode(key: str, value: Any) -> bytes:
     return encode_delete(key.encode()) if value is ABSENT else encode_put(key.encode(), encode_value(value, 100))
 
 
-async def test_an_exception_passes_and_nothing_is_written(store: Store) -> None:
-    """Earlier puts of the function are dropped."""
-
+async def test_an_exception_propagates_and_discards_the_buffered_writes(store: Store) -> None:
     def fail(tx: Transaction) -> None:
         tx.put("a", 1)
         raise ZeroDivisionError(tx.get("b"))
@@ -347,7 +343,7 @@ async def test_an_exception_passes_and_nothing_is_written(store: Store) -> None:
 
 
 async def test_an_exception_from_stale_reads_causes_a_retry(store: Store, replicator: LocalReplicator) -> None:
-    """The state that was read is confirmed before the caller gets the exception."""
+    """The function's reads are validated before its exception is passed to the caller."""
     await store.put("balance", 0)
     replicator.fall_behind()
     replicator.sweep(_encode("balance", 100))
@@ -378,8 +374,8 @@ async def test_a_read_only_function_proposes_nothing(store: Store, replicator: L
     assert (position, 1) == (replicator.replica.position, replicator.barriers)
 
 
-async def test_only_plain_functions_are_run(store: Store) -> None:
-    """A coroutine function is rejected before it runs, because it could wait for ever."""
+async def test_transact_rejects_async_functions(store: Store) -> None:
+    """A coroutine function is rejected before it runs, because it could wait forever."""
 
     async def wait(tx: Transaction) -> None:
         raise AssertionError("never run")
@@ -396,8 +392,7 @@ async def test_only_plain_functions_are_run(store: Store) -> None:
         await store.transact("fn")  # type: ignore[arg-type]  # that is the mistake
 
 
-async def test_a_transaction_ends_with_its_function(store: Store) -> None:
-    """Later uses of the object raise an error."""
+async def test_a_transaction_cannot_be_used_after_its_function_returns(store: Store) -> None:
     kept = await store.transact(lambda tx: tx)
     calls: list[Callable[[], Any]] = [
         lambda: kept.get("a"),
@@ -419,8 +414,9 @@ async def test_a_transaction_ends_with_its_function(store: Store) -> None:
     [Settings(value_bytes_max=1000, key_bytes_max=100, command_bytes_max=4000, operations_per_command_max=8)],
 )
 async def test_invalid_calls_raise_inside_the_function(store: Store) -> None:
-    """An invalid value raises at the put, and too many reads at the read. Too many bytes raise after the function has
-    returned."""
+    """An invalid value raises at the put, and one read too many at that read. An oversized command raises only after
+    the function returns.
+    """
 
     def put(tx: Transaction, key: Any, value: Any) -> None:
         with pytest.raises(EncodingError):
@@ -451,8 +447,7 @@ async def test_invalid_calls_raise_inside_the_function(store: Store) -> None:
     assert {"k": 1} == dict(store.items())
 
 
-async def test_a_put_in_a_function_needs_an_existing_lease(store: Store, replicator: LocalReplicator) -> None:
-    """A put needs an existing lease."""
+async def test_a_put_in_transact_rejects_an_unknown_lease(store: Store, replicator: LocalReplicator) -> None:
     replicator.sweep(encode_grant(10_000))
     await store.transact(lambda tx: tx.put("a", 1, lease=1))
     assert 1 == store.entry("a").lease
@@ -461,8 +456,8 @@ async def test_a_put_in_a_function_needs_an_existing_lease(store: Store, replica
         await store.transact(lambda tx: tx.put("b", 1, lease=9))
 
 
-async def test_a_range_of_no_keys_at_all(store: Store) -> None:
-    """A limit of 0 returns no keys. It does not mean "no limit"."""
+async def test_a_range_with_limit_0_returns_no_keys(store: Store) -> None:
+    """A limit of 0 does not mean "no limit"."""
     await store.update({"a": 1, "b": 2})
     done = await store.txn([], [GetRange(limit=0), GetRange(limit=1), GetRange()])
     assert [[], ["a"], ["a", "b"]] == [[entry.key for entry in entries] for entries in done.results]

@@ -1,7 +1,7 @@
-"""Runs of real processes under faults: the records of clients, watchers and lock holders are correct.
+"""Chaos runs: real processes under injected faults, with checks on what clients, watchers and lock holders recorded.
 
-``python -m replikv.testing chaos`` makes other runs; tests/README.md explains how to read the results.
-REPLIKV_CHAOS_SECONDS and REPLIKV_CHAOS_SEED change the duration and the seed of these.
+Use ``python -m replikv.testing chaos`` for other runs, and see tests/README.md for how to read the results.
+REPLIKV_CHAOS_SECONDS sets the duration of the long runs here, and REPLIKV_CHAOS_SEED sets the seed.
 """
 
 from __future__ import annotations
@@ -125,7 +125,7 @@ async def elect_a_stale_follower(nemesis: Nemesis) -> None:
     ids=["apply-a-retry-twice", "vote-for-any-log"],
 )
 @pytest.mark.linux("starts a chaos run")
-async def test_bugs_are_noticed(
+async def test_planted_bugs_are_detected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bug: str, faults: Callable[[Nemesis], object], finding: str
 ) -> None:
     """The checks detect bugs in real processes, so a run without a violation means something."""
@@ -148,8 +148,7 @@ async def test_a_run_without_mounted_disks_has_no_violation(tmp_path: Path, monk
 # -- the command -------------------------------------------------------------------------------------------------------
 
 
-async def test_a_directory_of_another_run_is_refused(tmp_path: Path) -> None:
-    """A run does not use a directory with files of another run."""
+async def test_a_non_empty_run_directory_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "history.jsonl").touch()
     with pytest.raises(FileExistsError, match="not empty"):
         await run(Options(directory=tmp_path))
@@ -157,8 +156,8 @@ async def test_a_directory_of_another_run_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.linux("starts a chaos run")
-async def test_an_unexpected_end_is_reported(tmp_path: Path) -> None:
-    """The end of a process that was neither killed nor removed is a failure."""
+async def test_an_unexpected_process_exit_is_reported(tmp_path: Path) -> None:
+    """An exit counts as a failure if the process was neither killed nor removed."""
     nodes = Nodes(Options(directory=tmp_path), lease_reads=False)
     node = nodes.nodes["n1"]
     node.disk.data_dir.write_text("a file, where a directory should be")
@@ -175,14 +174,13 @@ async def test_an_unexpected_end_is_reported(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "wrong", [["--peers", "2"], ["--seconds", "0"], ["--seconds", "inf"], ["--pause", "-1"], ["--judge", "nowhere"]]
 )
-def test_wrong_arguments_are_rejected(wrong: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    """A wrong argument gives exit code 2 and a message."""
+def test_invalid_arguments_exit_with_code_2_and_a_message(wrong: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert 2 == main(["chaos", *wrong])
     assert capsys.readouterr().err
 
 
-def test_a_run_that_has_no_end_is_not_judged(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """An incomplete run gives exit code 2 and the name of the missing file."""
+def test_an_unfinished_run_is_not_judged(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The command exits with code 2 and names the missing file."""
     Options(directory=tmp_path).save()
     assert 2 == main(["chaos", "--judge", str(tmp_path)])
     assert "no final.json: the run did not finish" in capsys.readouterr().err
@@ -191,7 +189,7 @@ def test_a_run_that_has_no_end_is_not_judged(tmp_path: Path, capsys: pytest.Capt
 @pytest.mark.slow
 @pytest.mark.linux("starts a chaos run")
 def test_a_run_can_be_interrupted(tmp_path: Path) -> None:
-    """Ctrl-C ends a run at any time, and leaves no process and no file system behind."""
+    """Ctrl-C stops the run without a traceback, and leaves no process or mounted file system behind."""
     command = [sys.executable, "-m", "replikv.testing", "chaos", "--dir", str(tmp_path / "run")]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
         assert process.stderr is not None

@@ -1,4 +1,4 @@
-"""Disks that a chaos run can fill, as separate file systems and without mounting."""
+"""Disks that a chaos run can fill, either as mounted file systems or emulated without mounting."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from replikv.testing.chaos.disks import Disk, FlaggedFileSystem
 
 
 @pytest.mark.parametrize("mount", [pytest.param(True, marks=pytest.mark.linux("mounts a tmpfs")), False])
-def test_a_disk_that_is_full_for_a_while(tmp_path: Path, mount: bool) -> None:
-    """A full disk rejects writes until it has room again. Earlier data stays readable, also after the run."""
+def test_a_full_disk_rejects_writes_until_it_is_drained(tmp_path: Path, mount: bool) -> None:
+    """Existing data stays readable, even after the disk is closed."""
     disk = Disk(tmp_path / "n1", mount=mount)  # without the right to mount, both cases are the same
     filesystem: FileSystem = OsFileSystem() if disk.mounted else FlaggedFileSystem(full=disk.flag, hangs=disk.hangs)
     filesystem.make_directory(disk.data_dir)
@@ -39,8 +39,7 @@ def test_a_disk_that_is_full_for_a_while(tmp_path: Path, mount: bool) -> None:
     assert b"first second" == kept.rstrip(b"\0")  # a failed write may be done in part
 
 
-async def test_wait_room_returns_when_there_is_room(tmp_path: Path) -> None:
-    """``wait_for_space`` returns at once on a disk with room, and otherwise once there is room again."""
+async def test_wait_for_space_blocks_only_while_the_disk_is_full(tmp_path: Path) -> None:
     disk = Disk(tmp_path / "n1", mount=False)
     with trio.fail_after(60):
         await disk.wait_for_space()
@@ -53,8 +52,8 @@ async def test_wait_room_returns_when_there_is_room(tmp_path: Path) -> None:
 
 
 @pytest.mark.linux("reads /proc/self/mounts")
-def test_a_disk_is_gone_with_its_process(tmp_path: Path) -> None:
-    """The file system has no path, so a killed run leaves nothing to unmount."""
+def test_a_disk_leaves_no_mount_point_behind(tmp_path: Path) -> None:
+    """The file system is not attached to a path, so a killed run leaves nothing to unmount."""
     disk = Disk(tmp_path / "n1")
     assert str(tmp_path) not in Path("/proc/self/mounts").read_text()
     (disk.data_dir).mkdir()
@@ -66,8 +65,7 @@ def test_a_disk_is_gone_with_its_process(tmp_path: Path) -> None:
     assert errno.ENOENT == caught.value.errno
 
 
-async def test_a_hanging_disk_blocks_writes_until_released(tmp_path: Path) -> None:
-    """A blocked write ends only after ``resume``."""
+async def test_a_hanging_disk_blocks_writes_until_resumed(tmp_path: Path) -> None:
     disk = Disk(tmp_path / "n1", mount=LINUX)
     filesystem = FlaggedFileSystem(full=None, hangs=disk.hangs)
     filesystem.make_directory(disk.data_dir)
@@ -93,10 +91,8 @@ async def test_a_hanging_disk_blocks_writes_until_released(tmp_path: Path) -> No
 
 
 @pytest.mark.posix("binds a Unix socket, and replaces an open file")
-def test_a_disk_with_copied_files(tmp_path: Path) -> None:
-    """``change`` replaces the files by copies, without the control socket of a killed peer. A full disk has no room for
-    that.
-    """
+def test_change_replaces_files_with_copies_unless_the_disk_is_full(tmp_path: Path) -> None:
+    """A control socket left by a killed peer is not copied."""
     disk = Disk(tmp_path / "n1", mount=LINUX)
     disk.data_dir.mkdir()
     file = disk.data_dir / "meta"

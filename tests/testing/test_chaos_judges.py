@@ -37,8 +37,10 @@ PUT = HistoryChange(5, "register/1", "put", "v")
         [operation("txn", None, value={"then": {"register/1": "v"}, "reads": []}, rev=5)],
     ],
 )
-def test_effects_that_match_the_answers_pass(right: list[Operation]) -> None:
-    """A value is put at the revision that its client knows. After an unknown outcome it may be put or not."""
+def test_effects_that_match_the_responses_pass(right: list[Operation]) -> None:
+    """A value is written at the revision that its client saw. A write with an unknown outcome may or may not take
+    effect.
+    """
     assert [] == judge_effects(right, [PUT])
 
 
@@ -51,8 +53,12 @@ def test_effects_that_match_the_answers_pass(right: list[Operation]) -> None:
         ([], [PUT, HistoryChange(7, "register/1", "put", "v")], "2 times"),
     ],
 )
-def test_effects_that_are_wrong_are_reported(wrong: list[Operation], changes: list[HistoryChange], why: str) -> None:
-    """Violations: a failed write that took effect, an effect at another revision, and a repeated effect."""
+def test_effects_that_contradict_the_responses_are_reported(
+    wrong: list[Operation], changes: list[HistoryChange], why: str
+) -> None:
+    """The cases are a failed write that took effect, a write at a different revision, and a write that was applied
+    twice.
+    """
     (found,) = judge_effects(wrong, changes)
     assert why in found
 
@@ -109,7 +115,9 @@ def deleted(rev: int, token: int) -> HistoryChange:
 
 
 def test_consecutive_holders_pass() -> None:
-    """Each holder begins after the last sure time of the previous one, and is sure only while its key exists."""
+    """Each holder starts after the previous one stops relying on the lock, and relies on it only while its
+    key exists.
+    """
     holds = [hold(2, 1.0, 2.0), hold(5, 2.0, 3.0), hold(6, 1.0, 3.0, "lock/1")]
     gone = [Deletion("key/2", 4, 2.0), Deletion("key/5", 7, 3.5), Deletion("key/9", 9, 0.0)]
     assert [] == judge_holds(holds, gone, [created(2), fenced(3, 2), deleted(4, 2), created(5), fenced(6, 5)])
@@ -125,20 +133,18 @@ def test_consecutive_holders_pass() -> None:
         ([], [], [created(2), deleted(4, 2), fenced(6, 2)], "after its lock was lost"),
     ],
 )
-def test_holders_that_overlap_are_reported(
+def test_overlapping_holders_and_stale_fencing_tokens_are_reported(
     holds: list[Hold], gone: list[Deletion], changes: list[HistoryChange], why: str
 ) -> None:
-    """Violations: two holders at once, a holder that is sure after its key is gone, and a fenced write with an old
-    token.
-    """
+    """So is a holder that still relies on a lock after its key was deleted."""
     assert why in judge_holds(holds, gone, changes)[0]
 
 
 # -- files of a run ----------------------------------------------------------------------------------------------------
 
 
-def test_an_operation_is_known_by_its_last_line(tmp_path: Path) -> None:
-    """An operation without an answer line is unknown. An incomplete line is ignored."""
+def test_an_operations_status_comes_from_its_last_recorded_line(tmp_path: Path) -> None:
+    """An operation without a response line has an unknown outcome. A torn line is ignored."""
     file = OperationFile(tmp_path / "n1.0.calls")
     with file.call("c", "put", "k", value="v") as done:
         done.ok(rev=1)
@@ -196,8 +202,9 @@ def test_a_correct_run_passes(tmp_path: Path) -> None:
         ("equal replicas", {"items": {**FINAL["items"], "n2": {"revision": 1, "items": {}}}}),
     ],
 )
-def test_a_run_that_ended_badly_is_reported(tmp_path: Path, judge_name: str, wrong: dict[str, Any]) -> None:
-    """A failed recovery and different replicas are reported."""
+def test_a_failed_recovery_or_diverged_replicas_are_reported(
+    tmp_path: Path, judge_name: str, wrong: dict[str, Any]
+) -> None:
     leave(tmp_path, **wrong)
     verdicts, _ = judge(tmp_path, 10.0)
     assert [judge_name] == [name for name, found in verdicts.items() if found]

@@ -116,6 +116,7 @@ def test_a_lock_is_kept_when_frozen_time_jumps():
     "program", [TIMEOUT, TRIO, LATE_IMPORT, ASYNCIO_TIMEOUT], ids=["timeout", "trio", "late import", "asyncio timeout"]
 )
 def test_the_manuals_arguments_prevent_the_remaining_hangs(program):
+    """These programs can hang under freezegun without the arguments that docs/testing.md recommends."""
     run(program)
 
 

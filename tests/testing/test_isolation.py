@@ -35,7 +35,7 @@ ROOT = Path(__file__).parents[2]
 UNREACHABLE = {"node_id": "a", "members": {"a": "127.0.0.1:1", "b": "127.0.0.1:2"}}
 
 
-def test_each_block_has_a_fresh_cluster_without_jobs_files_or_members():
+def test_isolated_gives_a_fresh_cluster_without_jobs_files_or_other_members():
     machine, ran = Tally(), threading.Event()
     cluster = blocking.Cluster.from_env(**UNREACHABLE, machine=machine)
     shop, schedule = cluster.bind("shop/", Shop(discount=1)), Schedule(cluster)
@@ -61,7 +61,7 @@ def test_changes_to_a_list_in_the_settings_do_not_reach_the_next_test():
     assert ["a"] == settings.hosts
 
 
-def test_a_cluster_that_started_at_import_is_set_aside_and_comes_back():
+def test_a_cluster_started_at_import_gets_its_data_back_after_isolation():
     cluster = blocking.Cluster.from_env(settings=SMALL)
     shop = cluster.bind("shop/", Shop())
     cluster.start()
@@ -96,7 +96,7 @@ def test_an_asyncio_cluster_works_with_and_without_its_lifespan_and_keeps_its_da
     assert [] == os.listdir()
 
 
-def test_a_client_may_outlive_the_tests():
+def test_a_test_client_can_span_several_isolated_tests():
     cluster = aio.Cluster.from_env(settings=SMALL)
     with TestClient(fastapi_app(cluster)) as client:
         for _ in range(2):
@@ -104,7 +104,7 @@ def test_a_client_may_outlive_the_tests():
                 assert [1, 2] == [client.post("/").json() for _ in range(2)]
 
 
-def test_it_works_inside_an_event_loop_and_after_one_has_paused():
+def test_isolated_works_inside_an_event_loop_and_around_a_paused_one():
     async def subscribe():
         began = asyncio.Event()
 
@@ -226,7 +226,7 @@ def test_an_override_is_validated_by_the_class_without_revealing_secrets():
     assert "sesame" not in repr(caught.value)
 
 
-def test_an_override_hides_the_map_only_for_its_fields_and_writes_nothing():
+def test_an_override_shadows_only_its_own_fields_and_writes_nothing_to_the_map():
     cluster = blocking.Cluster("a")
     shop = cluster.bind("shop/", Shop())
     with override(shop, discount=15), cluster:

@@ -319,15 +319,15 @@ GOOD: dict[str, list[Operation]] = {
 
 @pytest.mark.parametrize("name", BAD)
 def test_a_bad_history_is_a_violation(name: str) -> None:
-    """This holds for any order of the lines. A search through all orders gives the same verdict."""
+    """This holds with the operations listed in either direction, and an exhaustive search agrees."""
     history = BAD[name]
     assert not is_linearizable(history)
     assert ["violation"] * 2 == [check(history).outcome, check(history[::-1]).outcome]
 
 
 @pytest.mark.parametrize("name", GOOD)
-def test_an_odd_history_that_can_be_explained_is_ok(name: str) -> None:
-    """A search through all orders gives the same verdict."""
+def test_an_unusual_but_linearizable_history_is_ok(name: str) -> None:
+    """An exhaustive search agrees."""
     history = GOOD[name]
     assert is_linearizable(history)
     assert ["ok"] * 2 == [check(history).outcome, check(history[::-1]).outcome]
@@ -346,7 +346,7 @@ def test_bad_keys_are_found_among_good_ones(name: str) -> None:
 
 
 def test_a_violation_shows_the_longest_valid_order() -> None:
-    """The verdict has the longest beginning of an order, and the operations that cannot come next, with the reason."""
+    """The verdict includes the longest linearizable prefix, the operations that cannot come next, and the reason."""
     history = [put((0, 1), "x", 1), put((2, 3), "x", 2), get((4, 5), "x", 2), get((6, 7), "x", 9), get((8, 9), "x", 2)]
     verdict = check(history)
     assert (("x",), tuple(history[:3]), (history[3],)) == (verdict.keys, verdict.placed, verdict.stuck)
@@ -381,8 +381,8 @@ def test_a_violation_gives_its_reasons(history: list[Operation], reason: str) ->
 
 
 @pytest.mark.slow
-def test_a_long_history_takes_no_recursion() -> None:
-    """The history is longer than Python's recursion limit, on one key, with one operation in progress all the time."""
+def test_a_long_history_does_not_hit_the_recursion_limit() -> None:
+    """All operations use one key, and one of them is in progress throughout."""
     moments = itertools.count(1)
     history = [put((0, 1e9), "x", "last")]
     for number in range(3_000):
@@ -392,8 +392,8 @@ def test_a_long_history_takes_no_recursion() -> None:
     assert "violation" == check(history).outcome
 
 
-def test_unseen_unknown_operations_cost_nothing() -> None:
-    """Any of 2^60 subsets of them may have been applied. A check that tries all of them would never end."""
+def test_unobserved_unknown_operations_do_not_blow_up_the_search() -> None:
+    """Any of their 2^60 subsets may have been applied, so a check that tried them all would never finish."""
     unseen = [put(0, "x", f"unseen {number}") for number in range(60)]
     deletes = [delete((2 * number + 1, 2 * number + 2), "x", True) for number in range(60)]
     assert "ok" == check(unseen + deletes).outcome
@@ -410,9 +410,7 @@ def test_equal_unknown_increments_are_searched_by_count() -> None:
 
 @pytest.mark.slow
 def test_a_search_that_takes_too_long_has_an_unknown_verdict() -> None:
-    """Finding the subset of different increments that gives a sum takes too long: the verdict is unknown, with the
-    keys.
-    """
+    """Distinct unknown increments pose a subset-sum problem. The verdict names the keys that could not be decided."""
     history = [increment(0, "x", by=10**9 + 7**number) for number in range(40)]
     history += [get((1, 2), "x", 1), put((0, 1), "y", 1), get((2, 3), "y", 1)]
     ticks = itertools.count()
@@ -448,7 +446,7 @@ def test_an_invalid_operation_is_refused(malformed: Operation, words: str) -> No
 
 
 def test_a_custom_model_can_add_operations() -> None:
-    """A model can add any operation made of conditions and writes: here a queue with one place."""
+    """A model can add any operation made of conditions and writes. The example is a single-slot queue."""
 
     def slot(operation: Operation) -> list[Step]:
         empty, item = Condition("slot", "is", None), operation.value
@@ -480,8 +478,8 @@ def test_a_custom_model_can_add_operations() -> None:
         [put((0, 9), "x", 1, rev=2), put((0, 9), "x", 2, rev=1), get((1, 2), "x", 1), get((3, 4), "x", 2)],
     ],
 )
-def test_revisions_that_contradict_time_or_answers_are_a_violation(history: list[Operation]) -> None:
-    """The answers alone would be possible."""
+def test_revisions_that_contradict_real_time_or_responses_are_a_violation(history: list[Operation]) -> None:
+    """Without the revisions, each history is linearizable."""
     assert ("ok", "violation") == (check(history).outcome, check_revisions(history).outcome)
 
 
@@ -495,7 +493,9 @@ def test_revisions_that_contradict_time_or_answers_are_a_violation(history: list
     ],
 )
 def test_revisions_in_order_are_ok(history: list[Operation]) -> None:
-    """Concurrent writes may have revisions in any order. Unknown writes, and those without a change, have none."""
+    """Concurrent writes may have revisions in any order. Unknown writes and writes that changed nothing impose no
+    order.
+    """
     assert "ok" == check_revisions(history).outcome
 
 
@@ -525,7 +525,7 @@ def test_the_order_of_revisions_is_given_as_the_reason() -> None:
 def test_the_command_prints_the_verdict(
     history: list[Operation], code: int, words: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The exit code is also the verdict."""
+    """The exit code also reflects the verdict."""
     write_history(history, tmp_path / "history.jsonl")
     assert code == main([str(tmp_path / "history.jsonl")])
     assert words in capsys.readouterr().out
@@ -537,15 +537,14 @@ def test_the_command_checks_revisions_when_asked(tmp_path: Path) -> None:
     assert [0, 1] == [main([str(tmp_path / "history.jsonl"), *more]) for more in ([], ["--revisions"])]
 
 
-def test_the_command_gives_up_in_time(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Without a verdict, the exit code is 2."""
+def test_the_command_exits_with_code_2_on_a_timeout(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     write_history(GOOD["a chain of unknown operations"], tmp_path / "history.jsonl")
     assert 2 == main([str(tmp_path / "history.jsonl"), "--timeout", "0"])
     assert "unknown: timed out" in capsys.readouterr().out
 
 
 def test_the_command_refuses_an_invalid_history(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """An invalid line gives exit code 2 and the number of the line."""
+    """It exits with code 2, and reports the line number of an invalid line."""
     (tmp_path / "history.jsonl").write_text("\n{}\n")
     assert 2 == main([str(tmp_path / "history.jsonl")])
     assert "line 2 is not a valid operation: missing call, client, op, status" in capsys.readouterr().err

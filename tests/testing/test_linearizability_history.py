@@ -46,8 +46,8 @@ def test_a_history_round_trips(operation: Operation, tmp_path: Path) -> None:
     assert 2 == stream.getvalue().count("\n")
 
 
-def test_the_format_is_one_object_a_line() -> None:
-    """Each operation is one JSON object, as the package's docstring describes."""
+def test_each_operation_is_written_as_one_json_object() -> None:
+    """The fields are those that the package's docstring describes."""
     stream = io.StringIO()
     write_history([FULL], stream)
     assert {
@@ -64,8 +64,8 @@ def test_the_format_is_one_object_a_line() -> None:
     } == json.loads(stream.getvalue())
 
 
-def test_the_lines_in_the_docs_are_a_history() -> None:
-    """The example in the package's docstring has every operation and is linearizable."""
+def test_the_documented_example_is_a_linearizable_history() -> None:
+    """The example in the package's docstring covers every operation and every status."""
     history = read_history(re.findall(r"^ +(\{.*)$", linearizability.__doc__ or "", re.MULTILINE))
     assert "ok" == check(history).outcome
     assert {"ok", "fail", "unknown"} == {each.status for each in history}
@@ -74,7 +74,7 @@ def test_the_lines_in_the_docs_are_a_history() -> None:
 
 
 def test_unknown_fields_and_empty_lines_are_ignored() -> None:
-    """Unknown fields and empty lines are ignored, and operations without an answer need few fields."""
+    """An operation without a response may also omit the response fields."""
     line = '{"client": 1, "op": "put", "key": "x", "value": 1, "call": 0, "status": "unknown", "node": "a"}'
     assert [Operation(client=1, op="put", key="x", value=1, called=0)] == read_history(["", line, " \n"])
 
@@ -95,7 +95,7 @@ def test_unknown_fields_and_empty_lines_are_ignored() -> None:
     ],
 )
 def test_an_invalid_operation_is_refused(change: dict[str, Any], words: str) -> None:
-    """The error has the number of the line and the reason."""
+    """The error includes the line number and the reason."""
     good = {"client": 1, "op": "get", "key": "x", "call": 1, "return": 2, "status": "ok", "result": 1}
     with pytest.raises(ValueError, match=f"line 2 is not a valid operation: .*{words}"):
         read_history([json.dumps(good), json.dumps(good | change)])
@@ -130,16 +130,15 @@ def test_a_value_that_json_cannot_represent_is_refused(value: Any) -> None:
         (Operation(client=1, op="get", key="x", called=0, returned=1, status="ok"), "1: get 'x' -> None [0 .. 1]"),
     ],
 )
-def test_an_operation_reads_like_a_sentence(operation: Operation, words: str) -> None:
-    """The text has the client, the operation, the answer and the times."""
+def test_str_of_an_operation_shows_its_client_request_response_and_times(operation: Operation, words: str) -> None:
     assert words == str(operation)
 
 
 # -- the recorder ------------------------------------------------------------------------------------------------------
 
 
-def test_an_answer_is_recorded_at_its_moment() -> None:
-    """The time of ``ok`` is the time of return, not the end of the block."""
+def test_the_return_time_is_recorded_when_ok_is_called() -> None:
+    """It is not the time at which the ``with`` block exits."""
     moments = iter([1.0, 2.0, 3.0])
     recorder = Recorder(lambda: next(moments))
     with recorder.call("c", "put", "x", value=1) as op:
@@ -159,8 +158,8 @@ def test_an_answer_is_recorded_at_its_moment() -> None:
         (KeyboardInterrupt(), "unknown"),
     ],
 )
-def test_an_error_is_recorded_and_raised_again(error: BaseException, status: str) -> None:
-    """Errors that exclude an effect count as failures, all others as unknown. The exception is raised again."""
+def test_an_error_is_recorded_and_reraised(error: BaseException, status: str) -> None:
+    """Errors that rule out any effect are recorded as failures, and all others as unknown outcomes."""
     recorder = Recorder(iter(range(9)).__next__)
     with pytest.raises(type(error)), recorder.call(1, "increment", "x"):
         raise error
@@ -178,8 +177,8 @@ async def test_a_cancelled_operation_is_unknown(autojump_clock: trio.testing.Moc
     assert ["unknown", "ok"] == [each.status for each in recorder.history()]
 
 
-def test_events_of_one_instant_stay_in_order() -> None:
-    """The order is kept if the clock stands still, as trio's MockClock does, or goes back."""
+def test_timestamps_increase_even_if_the_clock_stands_still_or_goes_back() -> None:
+    """Trio's MockClock is one clock that stands still."""
     readings = iter([5.0, 5.0, 5.0, 4.0])
     recorder = Recorder(lambda: next(readings))
     for _ in range(2):
@@ -191,8 +190,7 @@ def test_events_of_one_instant_stay_in_order() -> None:
     assert 5.0 == first.called < first.returned < second.called < second.returned < 5.1
 
 
-def test_an_error_after_the_answer_changes_nothing() -> None:
-    """The operation already has a response, so a later error is not part of it."""
+def test_an_error_after_the_response_does_not_change_the_record() -> None:
     recorder = Recorder(iter(range(9)).__next__)
     with contextlib.suppress(KeyError), recorder.call(1, "get", "x") as op:
         op.ok(3)
@@ -202,16 +200,16 @@ def test_an_error_after_the_answer_changes_nothing() -> None:
     assert [("ok", 3), ("fail", None)] == [(each.status, each.result) for each in recorder.history()]
 
 
-def test_the_written_value_can_be_given_with_the_answer() -> None:
-    """The value of a ``transact`` is known only at its end."""
+def test_the_written_value_can_be_given_with_the_response() -> None:
+    """What a ``transact`` call writes is known only when it finishes."""
     recorder = Recorder(iter(range(9)).__next__)
     with recorder.call(1, "txn") as op:
         op.ok({"succeeded": True, "reads": {}}, 4, value={"then": {"x": 1}})
     assert [{"then": {"x": 1}}] == [each.value for each in recorder.history()]
 
 
-def test_a_block_without_an_answer_is_a_mistake() -> None:
-    """A block without an answer raises an error. So does a second answer, and the first one counts."""
+def test_recording_no_response_or_a_second_response_raises() -> None:
+    """The first response is the one that is kept."""
     recorder = Recorder(iter(range(9)).__next__)
     with pytest.raises(RuntimeError, match="no response was recorded"), recorder.call(1, "get", "x"):
         pass

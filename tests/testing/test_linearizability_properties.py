@@ -1,4 +1,4 @@
-"""The checker compared with a real map, and with a search through all orders."""
+"""The checker, tested against a real sequential map and an exhaustive search of all orders."""
 
 from __future__ import annotations
 
@@ -118,7 +118,7 @@ OTHER_RESULTS: dict[str, Callable[[st.DrawFn, Operation], Any]] = {
 @hypothesis_settings(max_examples=150)
 @given(recorded(30))
 def test_histories_of_a_sequential_map_are_linearizable(history: list[Operation]) -> None:
-    """This holds for all possible moments of effect, and the order of effects fits the revisions."""
+    """This holds for any choice of linearization points, and the revision check passes too."""
     assert ("ok", "ok") == (check(history).outcome, check_revisions(history).outcome)
 
 
@@ -132,8 +132,10 @@ def test_the_verdict_matches_an_exhaustive_search(history: list[Operation]) -> N
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
-def test_many_clients_on_few_keys_are_decided(seed: int) -> None:
-    """Thousands of operations, ten at a time, 2 % unknown: ok as recorded, a violation with one stale read."""
+def test_histories_with_many_clients_on_few_keys_get_a_verdict(seed: int) -> None:
+    """Ten clients run 2,000 operations, 2% of them with unknown outcomes. The history passes as recorded, and fails
+    with one stale read.
+    """
     history = _busy_history(random.Random(seed), operations=2_000, keys=4)
     assert ("ok", "ok") == (check(history, timeout_s=60).outcome, check_revisions(history, timeout_s=60).outcome)
     known = [each for each in history if each.status == "ok"]

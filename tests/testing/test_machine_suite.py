@@ -1,4 +1,4 @@
-"""The suite for state machines accepts a correct machine, and finds each flaw with the intended test."""
+"""MachineSuite accepts correct state machines, and detects each flaw with the intended test."""
 
 from __future__ import annotations
 
@@ -292,8 +292,8 @@ class EagerTwo(TwoLedger):
         self.active = 2
 
 
-def test_an_early_version_is_found() -> None:
-    """The new machine accepts commands before its activation that the former one rejects."""
+def test_using_a_version_before_its_activation_is_detected() -> None:
+    """Before activation, the flawed state machine accepts commands that the previous version rejects."""
     test = "a_new_version_waits_for_its_activation"
     assert finds(suite_of(EagerTwo, Ledger()), test)
     assert not finds(suite_of(TwoLedger, Ledger()), test)
@@ -308,7 +308,7 @@ class HashedSuite(LedgerSuite):
 
 
 @pytest.mark.slow
-def test_the_order_of_a_set_is_found() -> None:
-    """Within one process, sets have the same order. Another process shows the difference."""
+def test_dependence_on_set_order_is_detected() -> None:
+    """Set order is stable within one process, so only a second process reveals the flaw."""
     assert finds(HashedSuite(), "another_process_comes_to_the_same")
     assert not finds(HashedSuite(), "equal_commands_make_equal_machines")

@@ -1,4 +1,4 @@
-"""``Peers``: the peers of a cluster in one event loop, with faults, for the tests of an application."""
+"""``Peers``: a whole cluster in one event loop, with fault injection, for testing applications."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ async def lead(cluster: Cluster, log: list[tuple[str, float]]) -> None:
 
 
 @pytest.mark.portable
-def test_a_seed_repeats_a_run() -> None:
-    """The elections, the delays of the network, and the order of tasks depend on the seed."""
+def test_the_same_seed_reproduces_a_run() -> None:
+    """The seed determines the elections, the network delays and the order of tasks."""
 
     async def run(seed: int) -> list[tuple[str, float]]:
         log: list[tuple[str, float]] = []
@@ -52,8 +52,8 @@ def test_a_seed_repeats_a_run() -> None:
 # -- partitions --------------------------------------------------------------------------------------------------------
 
 
-async def test_a_partition_ends_with_its_block(peers: Peers, autojump_clock: MockClock) -> None:
-    """One name isolates that peer. The others elect a leader, and the isolated peer follows it after the block."""
+async def test_a_partition_heals_when_its_context_manager_exits(peers: Peers, autojump_clock: MockClock) -> None:
+    """Naming a single peer isolates it. The others elect a new leader, and the isolated peer catches up afterwards."""
     former = await peers.leader()
     with peers.partition(former):
         assert await peers.leader() != former
@@ -63,7 +63,7 @@ async def test_a_partition_ends_with_its_block(peers: Peers, autojump_clock: Moc
 
 
 async def test_partitions_can_be_nested(peers: Peers, autojump_clock: MockClock) -> None:
-    """The end of the inner block leaves the outer partition in place. Peers that are not named form a group."""
+    """Exiting the inner ``with`` block leaves the outer partition in place. Peers that are not named form one group."""
     with peers.partition("a", "b"):
         with peers.partition("ab"):
             assert not peers.network.reaches("b", "c")
@@ -74,7 +74,7 @@ async def test_partitions_can_be_nested(peers: Peers, autojump_clock: MockClock)
 
 
 async def test_a_partition_of_an_unknown_peer_is_refused(peers: Peers, autojump_clock: MockClock) -> None:
-    """A misspelt name would cut nothing, and the test would pass without its fault."""
+    """A misspelt name would partition nothing, and the test would pass without its fault."""
     with pytest.raises(ValueError, match=r"unknown peers \['d'\]; the peers are a, b, c"), peers.partition("d"):
         pass
 
@@ -82,8 +82,8 @@ async def test_a_partition_of_an_unknown_peer_is_refused(peers: Peers, autojump_
 # -- kills -------------------------------------------------------------------------------------------------------------
 
 
-async def test_a_killed_peer_returns_with_its_disk(peers: Peers, autojump_clock: MockClock) -> None:
-    """All peers can be killed at once: acknowledged writes are on their disks."""
+async def test_a_killed_peer_restarts_with_its_data(peers: Peers, autojump_clock: MockClock) -> None:
+    """Acknowledged writes survive even if all peers are killed at once."""
     await peers["a"].store.put("key", 1)
     before = peers["a"]
     async with peers.kill(*peers):
@@ -92,8 +92,8 @@ async def test_a_killed_peer_returns_with_its_disk(peers: Peers, autojump_clock:
     assert await peers["a"].store.get("key") == 1
 
 
-async def test_a_kill_releases_nothing(peers: Peers, autojump_clock: MockClock) -> None:
-    """The lease of a killed process expires after its time. A process that is stopped revokes it at once."""
+async def test_a_kill_does_not_revoke_leases_but_a_graceful_stop_does(peers: Peers, autojump_clock: MockClock) -> None:
+    """A killed process's lease is left to expire."""
     log: list[tuple[str, float]] = []
     for node_id in peers:
         peers.start_soon(node_id, lead, log)
@@ -113,7 +113,7 @@ async def test_a_kill_releases_nothing(peers: Peers, autojump_clock: MockClock) 
 
 
 async def test_a_restarted_process_revokes_its_former_leases(peers: Peers, autojump_clock: MockClock) -> None:
-    """As on a real disk: another process gets the leadership before the time of the lease is over."""
+    """As with a real disk, another process can therefore take over the leadership before the TTL elapses."""
     log: list[tuple[str, float]] = []
     peers.start_soon("a", lead, log)
     await trio.sleep(1)
@@ -125,8 +125,8 @@ async def test_a_restarted_process_revokes_its_former_leases(peers: Peers, autoj
     assert log[1][1] < restarted_at + 3
 
 
-async def test_a_peer_can_be_started_before_the_end_of_the_block(peers: Peers, autojump_clock: MockClock) -> None:
-    """The end of the block then leaves the running process alone."""
+async def test_a_killed_peer_can_be_restarted_inside_the_with_block(peers: Peers, autojump_clock: MockClock) -> None:
+    """Exiting the ``with`` block does not restart it again."""
     async with peers.kill("a"):
         started = await peers.start("a")
     assert peers["a"] is started
@@ -143,7 +143,7 @@ async def clean_up_at_end(cluster: Cluster) -> None:
             await cluster.store.put("key", "cleaned up")
 
 
-async def test_a_kill_ends_the_tasks_of_the_process(peers: Peers, autojump_clock: MockClock) -> None:
+async def test_a_kill_cancels_the_tasks_of_the_process(peers: Peers, autojump_clock: MockClock) -> None:
     """Their clean-up cannot reach the cluster, and its errors have no effect. The kill does not wait for it."""
     peers.start_soon("a", clean_up_at_end)
     await trio.sleep(1)
@@ -181,8 +181,8 @@ async def test_a_slow_disk_delays_its_peer(peers: Peers, autojump_clock: MockClo
             assert trio.current_time() == pytest.approx(began + 0.2)
 
 
-async def test_a_disk_that_hangs_continues_after_the_block(peers: Peers, autojump_clock: MockClock) -> None:
-    """With two of three disks that hang, nothing is acknowledged."""
+async def test_a_hung_disk_resumes_when_its_context_manager_exits(peers: Peers, autojump_clock: MockClock) -> None:
+    """While two of three disks hang, no write is acknowledged."""
     leader = await peers.leader()
     hanging = [node_id for node_id in peers if node_id != leader]
     with peers.slow_disk(hanging[0], math.inf), peers.slow_disk(hanging[1], math.inf):
@@ -198,8 +198,8 @@ async def test_a_disk_that_hangs_continues_after_the_block(peers: Peers, autojum
 # -- the block ---------------------------------------------------------------------------------------------------------
 
 
-async def test_an_error_leaves_the_block_unchanged(autojump_clock: MockClock) -> None:
-    """An error of the body, or of a task of a peer, is raised without a group."""
+async def test_an_exception_propagates_without_an_exception_group(autojump_clock: MockClock) -> None:
+    """This applies to exceptions from the ``with`` block, and from a peer's tasks."""
     with pytest.raises(ZeroDivisionError):
         async with Peers(1):
             _ = 1 // 0
@@ -213,8 +213,7 @@ async def test_an_error_leaves_the_block_unchanged(autojump_clock: MockClock) ->
             await trio.sleep_forever()
 
 
-async def test_a_cancelled_block_ends(autojump_clock: MockClock) -> None:
-    """It ends at once, also while the peers start, and in the middle of faults."""
+async def test_the_context_manager_can_be_cancelled_during_startup_and_faults(autojump_clock: MockClock) -> None:
     for after_s in (0.0, 0.05, 0.1, 1.0, 3.0):
         with trio.move_on_after(after_s) as cancelled:
             async with Peers(3, seed=1) as peers, peers.kill("a"):
@@ -224,7 +223,7 @@ async def test_a_cancelled_block_ends(autojump_clock: MockClock) -> None:
 
 
 async def test_the_number_of_peers_is_limited() -> None:
-    """Their names are letters."""
+    """Each peer is named after one letter of the alphabet."""
     for count in (0, 27):
         with pytest.raises(ValueError, match="count must be between 1 and 26"):
             Peers(count)
@@ -248,7 +247,7 @@ class Tally(StateMachine):
 
 
 async def test_peers_use_the_given_settings_and_machines(autojump_clock: MockClock) -> None:
-    """Each start of a peer makes a new machine, which gets its state back from the disk."""
+    """Each start of a peer creates a new state machine, which recovers its state from disk."""
     async with Peers(2, seed=1, settings=Settings(request_timeout_s=2), machine=Tally) as peers:
         assert await peers["a"].propose(b"") == b"1"
         async with peers.kill("a"):

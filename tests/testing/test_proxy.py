@@ -121,7 +121,7 @@ async def test_bytes_and_end_of_stream_are_forwarded() -> None:
 
 
 async def test_a_delay_applies_to_each_direction() -> None:
-    """A delay applies to each direction. When it ends, the bytes in transit arrive at once."""
+    """When the delay is lifted, the bytes in transit arrive immediately."""
     async with proxied() as (proxy, target), await dial(proxy) as stream:
         proxy.forward = Faults(delay_s=0.05)
         proxy.backward = Faults(delay_s=0.07)
@@ -137,8 +137,8 @@ async def test_a_delay_applies_to_each_direction() -> None:
         assert b"b" == await receive(stream, 1)
 
 
-async def test_bandwidth_is_kept() -> None:
-    """The bandwidth is shared by all connections. When the limit ends, the waiting bytes pass."""
+async def test_the_bandwidth_limit_is_shared_by_all_connections() -> None:
+    """When the limit is lifted, the queued bytes are delivered."""
     async with proxied() as (proxy, _), await dial(proxy) as one, await dial(proxy) as other:
         proxy.forward = Faults(bytes_per_s=100_000)
         began = time.perf_counter()
@@ -156,7 +156,7 @@ async def test_bandwidth_is_kept() -> None:
 
 @resets
 async def test_dropped_bytes_cause_no_error() -> None:
-    """Under ``drop`` both connections stay open without bytes, errors or an end. Healing resets them."""
+    """Under ``drop``, connections stay open and see no data, error or EOF. Healing resets them."""
     async with proxied() as (proxy, target), await dial(proxy) as stream:
         await stream.send_all(b"a")
         assert b"a" == await receive(stream, 1)
@@ -180,7 +180,7 @@ async def test_dropped_bytes_cause_no_error() -> None:
 
 @resets
 async def test_the_end_of_a_stream_is_dropped() -> None:
-    """The other side learns of a close during ``drop`` only after the fault."""
+    """If one side closes during ``drop``, the other finds out only when the fault is healed."""
     async with proxied() as (proxy, target):
         async with await dial(proxy) as stream:
             await stream.send_all(b"a")
@@ -285,7 +285,7 @@ async def test_held_connections_are_accepted_but_not_forwarded() -> None:
 
 @resets
 async def test_an_unreachable_target_causes_a_reset() -> None:
-    """The dialer gets a reset at once, and can connect later, also after a change of the target."""
+    """The dialer can connect again once the proxy points at a reachable target."""
     async with proxied() as (proxy, _):
         target, nobody = proxy.target, reserve_port()
         with nobody:
@@ -303,7 +303,7 @@ async def test_an_unreachable_target_causes_a_reset() -> None:
 
 @resets
 async def test_connections_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Above the limit the oldest connection is reset, so that connections in a fault do not add up."""
+    """At the limit the oldest connection is reset, so that connections do not accumulate during a fault."""
     monkeypatch.setattr(proxy_module, "CONNECTIONS_MAX", 2)
     async with proxied() as (proxy, _):
         proxy.welcome = "hold"
@@ -318,7 +318,7 @@ async def test_connections_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @resets
 async def test_a_stopped_proxy_resets_connections_and_frees_its_port() -> None:
-    """The end of ``run`` resets all connections during any fault, and frees the port."""
+    """This holds even while faults are active."""
     async with contextlib.AsyncExitStack() as stack:
         async with proxied() as (proxy, _):
             streams = [await stack.enter_async_context(await dial(proxy)) for _ in range(2)]
@@ -353,8 +353,8 @@ def test_invalid_values_are_rejected(wrong: Callable[[], object]) -> None:
 
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("join", [False, True])
-async def test_peers_find_each_other_by_their_routes(join: bool) -> None:
-    """Members have addresses without a listener, and each dials the others through its own proxies.
+async def test_peers_connect_through_their_routed_proxies(join: bool) -> None:
+    """Nothing listens on the members' advertised addresses, so each member dials the others through its own proxies.
 
     A fault in one proxy affects the cluster until it is healed.
     """

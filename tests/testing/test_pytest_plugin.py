@@ -1,4 +1,4 @@
-"""The plugin of pytest that comes with replikv, as the tests of an application use it."""
+"""The bundled pytest plugin, used as an application's tests would use it."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def run_pytest(directory: Path, *options: str, **environment: str) -> str:
 
 
 def test_the_plugin_imports_neither_peers_nor_trio() -> None:
-    """Pytest loads it in every run, also of projects that do not use replikv: it imports neither the peers nor trio."""
+    """Pytest loads the plugin on every run, even in projects that do not use replikv."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
     assert project["entry-points"]["pytest11"] == {"pytest_replikv": "replikv.testing.pytest_plugin"}
     program = "import sys, replikv.testing.pytest_plugin; print({'replikv.public', 'trio'} & set(sys.modules))"
@@ -111,9 +111,10 @@ def test_the_plugin_imports_neither_peers_nor_trio() -> None:
 
 
 @pytest.mark.slow
-def test_the_fixture_finds_mistakes_and_shows_the_seed(users_tests: Path) -> None:
-    """The example finds the mistake in the simple lock, and none in that of replikv. The seed of a failed test repeats
-    its random choices, from the environment, too."""
+def test_the_fixture_finds_bugs_and_prints_a_seed_that_reproduces_them(users_tests: Path) -> None:
+    """The example's tests fail for its naive lock and pass for replikv's. The seed can be given as an option or in
+    REPLIKV_SEED.
+    """
     trio = ("-p", "trio", "-o", "trio_mode=true")
     output = run_pytest(users_tests, *trio, "--replikv-seed=1", ".", str(EXAMPLE))
     assert sorted(re.findall(r"^(\w+) \S+::(\S+)", output, re.MULTILINE)) == [
@@ -132,7 +133,7 @@ def test_the_fixture_finds_mistakes_and_shows_the_seed(users_tests: Path) -> Non
 
 @pytest.mark.slow
 def test_without_pytest_trio_the_fixture_says_what_is_missing(users_tests: Path) -> None:
-    """The plugin loads all the same."""
+    """The plugin itself still loads."""
     output = run_pytest(users_tests, "-k", "good")
     assert "a test with the marker 'trio' needs pytest-trio: pip install pytest-trio" in output
 

@@ -43,8 +43,8 @@ def test_files_are_read_as_they_were_written() -> None:
         file.size()
 
 
-def test_missing_files_are_rejected() -> None:
-    """A missing file raises StorageError, as in the real file system."""
+def test_a_missing_file_raises_storage_error() -> None:
+    """This matches the real file system."""
     disk = disk_with(b"")
     for attempt in (
         lambda: disk.open(OTHER),
@@ -60,7 +60,7 @@ def test_missing_files_are_rejected() -> None:
 
 
 def test_synced_data_survives_a_crash() -> None:
-    """``fdatasync`` keeps the bytes, ``fsync`` the length, ``sync_directory`` the names, with every seed."""
+    """``fdatasync`` persists the data, ``fsync`` the file length, and ``sync_directory`` the directory entries."""
     for seed in SEEDS:
         disk = SimulatedDisk(Random(seed))
         disk.make_directory(DIRECTORY)
@@ -91,8 +91,7 @@ def test_any_unsynced_sectors_may_survive() -> None:
     assert {first + second + OLD for first in (OLD, NEW, NEWER) for second in (OLD, NEW)} == set(seen)
 
 
-def test_a_write_of_less_than_a_sector_keeps_the_rest() -> None:
-    """The rest of the sector keeps its earlier bytes."""
+def test_a_partial_sector_write_preserves_the_rest_of_the_sector() -> None:
     for seed in SEEDS:
         disk = disk_with(OLD * SECTOR_BYTES, seed)
         disk.open(FILE).pwrite(NEW, 5)
@@ -100,8 +99,8 @@ def test_a_write_of_less_than_a_sector_keeps_the_rest() -> None:
         assert disk.read(FILE) in (OLD * SECTOR_BYTES, OLD * 5 + NEW + OLD * (SECTOR_BYTES - 6))
 
 
-def test_a_length_may_be_there_without_the_bytes() -> None:
-    """The bytes may also survive without the length. Then no reader sees them."""
+def test_an_append_may_be_lost_in_a_crash_after_only_fdatasync() -> None:
+    """The data may survive without the new file length, in which case no reader sees it."""
     seen = set()
     for seed in SEEDS:
         disk = disk_with(OLD, seed)
@@ -113,7 +112,7 @@ def test_a_length_may_be_there_without_the_bytes() -> None:
     assert {OLD, OLD + NEW * SECTOR_BYTES} == seen
 
 
-def test_any_unsynced_changes_of_names_may_survive() -> None:
+def test_any_subset_of_unsynced_directory_changes_may_survive() -> None:
     """A rename survives completely or not at all."""
     seen = set()
     for seed in SEEDS:
@@ -127,8 +126,7 @@ def test_any_unsynced_changes_of_names_may_survive() -> None:
     assert {before, before + third, after, after + third} == seen
 
 
-def test_a_file_whose_name_is_not_synced_may_be_gone() -> None:
-    """Synced bytes do not keep an unsynced name."""
+def test_a_synced_file_may_be_lost_if_its_directory_is_not_synced() -> None:
     seen = set()
     for seed in SEEDS:
         disk = SimulatedDisk(Random(seed))
@@ -141,8 +139,10 @@ def test_a_file_whose_name_is_not_synced_may_be_gone() -> None:
     assert {(), (NEW,)} == seen
 
 
-def test_the_sync_after_a_failed_one_has_no_effect() -> None:
-    """The lost data is still in the page cache and counts as synced, but is gone after a crash. The disk records it."""
+def test_retrying_a_failed_sync_does_not_make_the_data_durable() -> None:
+    """The data stays readable in the page cache and the retry succeeds, but a crash may lose it. The disk records the
+    retry.
+    """
     seen = set()
     for seed in SEEDS:
         disk = disk_with(OLD * 2 * SECTOR_BYTES, seed)
@@ -161,7 +161,7 @@ def test_the_sync_after_a_failed_one_has_no_effect() -> None:
 
 
 def test_the_page_cache_may_drop_data_of_a_failed_sync() -> None:
-    """After the end of the process, the lost data may be missing. Written again, it can be synced."""
+    """The data may be missing once the process has exited. Rewriting it allows it to be synced."""
     seen = set()
     for seed in SEEDS:
         disk = disk_with(OLD * SECTOR_BYTES, seed)
@@ -180,7 +180,7 @@ def test_the_page_cache_may_drop_data_of_a_failed_sync() -> None:
     assert {OLD, NEW} == seen
 
 
-def test_a_process_that_ends_loses_nothing() -> None:
+def test_killing_a_process_loses_no_written_data() -> None:
     """A killed process loses only its locks and open files. A later crash can still lose unsynced data."""
     disk = disk_with(OLD)
     file = disk.open(FILE)
@@ -223,8 +223,8 @@ def test_faults_apply_to_matching_calls() -> None:
     assert [("open", "file"), ("unlink", "file"), ("unlink", "file")] == disk.calls[-3:]
 
 
-def test_a_process_can_end_in_any_call() -> None:
-    """The interrupted call takes effect or not. Later calls have no effect until the next start."""
+def test_a_power_cut_can_interrupt_a_call() -> None:
+    """The interrupted call may or may not take effect. Later calls raise PowerCut until the next start."""
     seen = set()
     for seed in SEEDS:
         disk = disk_with(OLD, seed)
@@ -241,8 +241,8 @@ def test_a_process_can_end_in_any_call() -> None:
     assert {"file", "other"} == seen
 
 
-def test_a_failed_write_is_partly_done() -> None:
-    """A failed write has written complete sectors from its beginning, at most all."""
+def test_a_failed_write_may_be_partly_applied() -> None:
+    """It writes a prefix of whole sectors, from none to all of them."""
     seen = set()
     for seed in SEEDS:
         disk = disk_with(OLD * 2 * SECTOR_BYTES, seed)
@@ -254,7 +254,7 @@ def test_a_failed_write_is_partly_done() -> None:
 
 
 def test_a_full_disk_allows_overwriting() -> None:
-    """A write beyond the capacity fails, possibly after a part of it. Removing files frees space."""
+    """A write beyond the capacity fails, possibly after a partial write. Removing files frees space."""
     disk = SimulatedDisk(Random(0), files={FILE: OLD * 1024, OTHER: OLD * 512}, capacity_bytes=2048)
     assert disk.free_bytes(DIRECTORY) == 512
     file = disk.open(FILE)
@@ -268,8 +268,6 @@ def test_a_full_disk_allows_overwriting() -> None:
 
 
 def test_the_same_seed_gives_the_same_disk() -> None:
-    """The same seed gives the same disk after the same calls."""
-
     def runtime(seed: int) -> dict[Path, bytes]:
         disk = disk_with(OLD * 10_000, seed)
         for number in range(20):
@@ -300,7 +298,7 @@ def test_a_copy_is_independent() -> None:
 
 
 def test_only_syncs_can_be_ignored() -> None:
-    """Other calls than syncs cannot be ignored."""
+    """An ignored sync succeeds, but a crash may still lose the data."""
     with pytest.raises(ValueError, match="pwrite"):
         SimulatedDisk(Random(0), ignored=["pwrite"])
     disk = SimulatedDisk(Random(1), files={FILE: OLD}, ignored=["fdatasync"])

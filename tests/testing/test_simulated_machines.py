@@ -1,4 +1,4 @@
-"""``simulate --machine`` runs the StateMachine of an application, and finds what makes its replicas differ."""
+"""``simulate --machine`` runs an application's StateMachine, and finds bugs that make its replicas diverge."""
 
 from __future__ import annotations
 
@@ -103,8 +103,8 @@ def options_with(machine: type[StateMachine], seed: int = 1) -> Options:
 
 
 @pytest.mark.slow
-def test_a_machine_that_keeps_the_contract_passes() -> None:
-    """Its commands are applied, restarts and snapshots included. Log lines may have the time."""
+def test_a_correct_state_machine_passes() -> None:
+    """The runs include restarts and snapshots. Logging is allowed, even though it reads the clock."""
     for machine, seed in (Bank, 1), (Bank, 2), (Short, 3):
         report = run(options_with(machine, seed))
         assert report.failure is None, command_of(report.options)
@@ -123,15 +123,14 @@ def test_a_machine_that_keeps_the_contract_passes() -> None:
         (Forgetful, r"state of Forgetful after restore differs from the snapshot"),
     ],
 )
-def test_a_mistake_is_found_and_named(machine: type[StateMachine], reason: str) -> None:
+def test_a_state_machine_bug_is_detected_and_explained(machine: type[StateMachine], reason: str) -> None:
     """The message says what the machine does wrong, not only that replicas differ."""
     report = next(one for one in (run(options_with(machine, seed)) for seed in range(1, 6)) if one.failure)
     assert report.failure.startswith("state machine: ")
     assert re.search(reason, report.failure)
 
 
-def test_the_command_shows_the_seed_of_a_mistake(capsys: pytest.CaptureFixture[str]) -> None:
-    """It also prints the command that repeats the run."""
+def test_the_command_prints_the_failing_seed_and_how_to_replay_it(capsys: pytest.CaptureFixture[str]) -> None:
     machine = f"{__name__}:Clock"
     assert main(["simulate", "--machine", machine, "--seeds", "4", "--jobs", "1", "--no-shrink"]) == 1
     output = capsys.readouterr().out
@@ -150,7 +149,8 @@ def test_the_command_shows_the_seed_of_a_mistake(capsys: pytest.CaptureFixture[s
         ("replikv:StateMachine", "builtins:str", "must return bytes, not str"),
     ],
 )
-def test_a_wrong_name_is_refused(machine: str, commands: str, reason: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """The reason stands in one line."""
+def test_an_invalid_machine_or_command_generator_exits_with_code_2(
+    machine: str, commands: str, reason: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main(["simulate", "--machine", machine, *(["--commands", commands] if commands else [])]) == 2
     assert reason in capsys.readouterr().err

@@ -132,7 +132,7 @@ def test_the_manual_reports_the_seeds_of_this_version():
     assert f"--seeds {FIRST_RELEASE_SEED}..{FIRST_RELEASE_SEED + 1999}" in page
 
 
-def test_drills_pass_in_a_sweep_that_asks_for_workers() -> None:
+def test_drills_pass_when_workers_are_enabled() -> None:
     report = run(Options(seed=1, spares=0, clients=0, holders=0, watchers=0, chaos_s=0.0, drills=1, workers=2))
 
     assert report.failure is None, described(report)
@@ -169,7 +169,7 @@ def test_a_cluster_stays_on_an_older_command_version(version):
 @pytest.mark.long
 @pytest.mark.timeout(3 * 3600)
 def test_all_invariants_hold_for_many_seeds() -> None:
-    """The same holds for two thousand seeds, and together they reach enough events of each kind."""
+    """Two thousand seeds must pass, and together they must produce enough events of each kind."""
     counts: collections.Counter[str] = collections.Counter()
     broken = []
     with concurrent.futures.ProcessPoolExecutor(None, multiprocessing.get_context("spawn"), init_worker) as pool:
@@ -185,7 +185,7 @@ def test_all_invariants_hold_for_many_seeds() -> None:
 
 @pytest.mark.slow
 def test_the_same_seed_gives_the_same_run() -> None:
-    """Two runs of a seed have the same transcript, and another seed has another one."""
+    """Two runs of one seed have the same transcript, and a different seed has a different one."""
     one, again, other = (run(Options.draw(seed).with_values(SHORT), transcript=True) for seed in (3, 3, 4))
 
     assert one.transcript == again.transcript
@@ -242,7 +242,9 @@ def test_a_run_does_not_depend_on_the_hash_seed() -> None:
 
 @pytest.mark.slow
 def test_a_failing_run_is_reported_with_the_command_that_repeats_it(capsys: pytest.CaptureFixture[str]) -> None:
-    """The report has the violation, the command that repeats it, and the same for a simpler run with its transcript."""
+    """The report shows the violation and the replay command, then the same for a shrunk run, followed by its
+    transcript.
+    """
     quiet = {name for group in FAULT_GROUPS for name in group} - {"crashes"}
     few = {"chaos_s": 4, "crashes": 1, "clients": 2, "watchers": 0, "holders": 0, "spares": 0, "keys": 1, "peers": 3}
     sets = [f"--set={name}={value}" for name, value in (dict.fromkeys(sorted(quiet), 0) | few).items()]
@@ -271,7 +273,7 @@ def test_a_failing_run_is_shrunk() -> None:
     assert small.options.chaos_s < report.options.chaos_s
 
 
-def test_the_timer_of_a_healed_partition_does_not_end_a_later_one() -> None:
+def test_a_healed_partitions_timer_does_not_heal_a_later_partition() -> None:
     world = World(Options(seed=1))
     network, link = Network(world), ("a", "b")
     network.partition([link], 1.0, "first")
@@ -284,13 +286,13 @@ def test_the_timer_of_a_healed_partition_does_not_end_a_later_one() -> None:
     assert link not in network.cut
 
 
-def test_consecutive_seeds_have_every_focus() -> None:
+def test_consecutive_seeds_cover_every_focus() -> None:
     assert {"none", *FOCUSES} == {Options.draw(seed).focus for seed in range(1000, 1032)}
 
 
 @pytest.mark.slow
-def test_a_drill_reports_a_wrong_outcome() -> None:
-    """A removed peer rejoins at its next start, but not if it has failed to note the removal on its disk."""
+def test_a_drill_detects_a_removed_peer_that_fails_to_rejoin() -> None:
+    """A removed peer rejoins at its next start, unless it failed to record the removal on disk."""
     options = Options(seed=1, spares=0, clients=0, holders=0, watchers=0, drills=1)
 
     def replace_leader() -> None:
@@ -316,16 +318,16 @@ def test_a_drill_reports_a_wrong_outcome() -> None:
             replace_leader()
 
 
-def test_another_focus_draws_its_own_options() -> None:
-    """The command that repeats such a run names only the focus."""
+def test_overriding_the_focus_draws_the_options_of_the_new_focus() -> None:
+    """The replay command for such a run needs to name only the focus."""
     options = Options.draw(1).with_values({"focus": "jobs"})
 
     assert options.jobs
     assert {"focus": "jobs"} == options.differences()
 
 
-def test_a_sweep_that_misses_a_rule_can_fail(capsys: pytest.CaptureFixture[str]) -> None:
-    """The summary lists every rule, including those at zero."""
+def test_all_rules_fails_a_sweep_that_never_reaches_a_rule(capsys: pytest.CaptureFixture[str]) -> None:
+    """The summary lists every rule, including those with a count of zero."""
     command = ["simulate", "--seeds", "3", "--jobs", "1", "--set", "chaos_s=1"]
 
     assert 1 == main([*command, "--all-rules"])
@@ -335,8 +337,8 @@ def test_a_sweep_that_misses_a_rule_can_fail(capsys: pytest.CaptureFixture[str])
     assert "quorum recoveries;" in told.partition("never reached: ")[2]
 
 
-def test_frames_that_multiply_end_a_run() -> None:
-    """Simulated time would hardly advance, and the run would never end."""
+def test_an_event_storm_aborts_the_run() -> None:
+    """Otherwise simulated time would barely advance, and the run would never finish."""
     world = World(Options(seed=1), pending_events_max=1000)
 
     def multiply() -> None:
@@ -348,16 +350,15 @@ def test_frames_that_multiply_end_a_run() -> None:
         world.advance(1.0)
 
 
-def test_options_are_read_from_text() -> None:
-    """Options are read from text, and ``differences`` returns the same text."""
+def test_options_round_trip_through_text() -> None:
+    """``with_values`` parses the text, and ``differences`` produces it."""
     options = Options.draw(7).with_values({"loss": "0.25", "peers": "4", "reorder": "true"})
 
     assert (0.25, 4, True) == (options.loss, options.peers, options.reorder)
     assert options == Options.draw(7).with_values(options.differences())
 
 
-def test_wrong_arguments_are_rejected(capsys: pytest.CaptureFixture[str]) -> None:
-    """A wrong argument gives exit code 2 and a message with its value, before any run."""
+def test_invalid_arguments_exit_with_code_2_and_quote_the_value(capsys: pytest.CaptureFixture[str]) -> None:
     wrong = {
         "wether=bad": "'wether=bad'",
         "loss": "'loss'",
@@ -408,7 +409,9 @@ def test_a_transcript_and_its_files_come_from_the_same_run(tmp_path: Path, capsy
 @pytest.mark.slow
 @pytest.mark.posix("sends SIGINT to a process group")
 def test_a_run_of_many_seeds_can_be_interrupted() -> None:
-    """Ctrl-C for the whole process group ends the command. It prints the failures so far, and leaves no process."""
+    """Ctrl-C, sent to the whole process group, stops the command. It prints the failures so far and leaves no process
+    behind.
+    """
     command = [sys.executable, "-m", "replikv.testing", "simulate", "--seeds", "1..10000", "--jobs", "2"]
     with subprocess.Popen(
         [*command, "--planted", "acknowledge-before-sync", "--set", "chaos_s=3", "--set", "peers=1"],
@@ -432,8 +435,7 @@ def test_a_run_of_many_seeds_can_be_interrupted() -> None:
 
 
 @pytest.mark.slow
-def test_a_quiet_cluster_is_cheap() -> None:
-    """Without faults, there is one election, and every operation succeeds."""
+def test_without_faults_there_is_one_election_and_every_operation_succeeds() -> None:
     simulation = Simulation(Options(seed=1, chaos_s=10.0))
     simulation.run()
 
@@ -444,7 +446,7 @@ def test_a_quiet_cluster_is_cheap() -> None:
 
 @pytest.mark.slow
 def test_the_history_is_written(tmp_path: Path) -> None:
-    """``--history`` writes lines of JSON that the checker finds linearizable."""
+    """``--history`` writes a JSON Lines file that the checker finds linearizable."""
     path = tmp_path / "history.jsonl"
 
     assert main(["simulate", "--seeds", "3", "--set", "chaos_s=3", "--history", str(path)]) == 0
@@ -467,10 +469,10 @@ def test_the_watch_streams_are_written(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_history_suits_other_checkers() -> None:
-    """The history has distinct times and unique values per key. Each client has one operation at a time.
+def test_the_history_meets_the_assumptions_of_external_checkers() -> None:
+    """Timestamps are distinct, written values are unique per key, and each client runs one operation at a time.
 
-    An unknown operation is the last one of its client. Operations without an answer at the end are included.
+    An operation with an unknown outcome is its client's last. Operations still pending at the end are included.
     """
     told = {**SHORT, "clients": "5", "think_s": "0.05", "give_up": "0.1"}
     found: collections.Counter[str] = collections.Counter()
@@ -507,8 +509,8 @@ def test_the_history_suits_other_checkers() -> None:
 
 
 @pytest.mark.slow
-def test_unknown_outcomes_are_settled() -> None:
-    """The answer about an unknown outcome is part of the history, and fits the other answers."""
+def test_unknown_outcomes_are_resolved_consistently() -> None:
+    """Each resolved outcome becomes part of the history, and must agree with the other responses."""
     told = {"settle": "1.0", "depositions": "1.0", "request_timeout_s": "0.5", "clients": "5", "think_s": "0.1"}
     counts: collections.Counter[str] = collections.Counter()
     for seed in range(1, 5):
@@ -521,8 +523,8 @@ def test_unknown_outcomes_are_settled() -> None:
 
 
 @pytest.mark.slow
-def test_leases_are_held_and_lost() -> None:
-    """Holders take locks one after the other while leaders are deposed, and all leases end."""
+def test_leases_are_renewed_expired_and_revoked_while_leaders_are_deposed() -> None:
+    """Holders also take locks, and no invariant is violated."""
     told = {"depositions": "0.5", "stalls": "0.3", "holders": "4", "lease_ttl_s": "1.0", "drift": "0.04"}
     counts: collections.Counter[str] = collections.Counter()
     for seed in range(1, 4):
@@ -573,7 +575,9 @@ def test_traces_are_written(tmp_path: Path) -> None:
 
 @pytest.mark.completeness
 def test_the_page_has_every_invariant() -> None:
-    """tests/README.md lists every invariant by the name that failures begin with, and the manual counts them."""
+    """tests/README.md lists every invariant by the name that its failure messages start with, and the manual states
+    their number.
+    """
     root = Path(__file__).parents[2]
     sources = [root / "replikv" / "raft" / "invariants.py", *(root / "replikv" / "testing" / "simulator").rglob("*.py")]
     begins = re.compile(

@@ -17,7 +17,7 @@ def test_the_bootstrap_timeout_is_measured_on_the_clock_of_the_peer():
 
 
 @pytest.mark.slow
-def test_a_run_may_be_recorded_as_timed_out_just_before_it_returns():
+def test_a_job_run_may_be_recorded_as_timed_out_just_before_it_returns():
     """After a pause, both timers fire at the same instant, and in either order."""
 
     def stubborn_calls():

@@ -29,8 +29,10 @@ def held(world: World, place: int, lease: int, seconds: float) -> HeldLease:
     return HeldLease(one, lease, 4.0, one.current_time() + seconds)
 
 
-def test_a_lease_may_end_when_its_time_is_up(world: World, lease_invariants: LeaseInvariants) -> None:
-    """A leader may end a lease when the fastest clock has reached its time; its holder may end it at any time."""
+def test_a_lease_may_expire_once_its_ttl_has_elapsed(world: World, lease_invariants: LeaseInvariants) -> None:
+    """A leader may expire a lease once the TTL has elapsed on the fastest possible clock. The holder may revoke it at
+    any time.
+    """
     lease_invariants.record_grant(1, 4.0, 1.0)
     lease_invariants.record_grant(2, 4.0, 1.0)
     world.now = 1.0 + 4.0 / (1 + DRIFT)
@@ -39,8 +41,8 @@ def test_a_lease_may_end_when_its_time_is_up(world: World, lease_invariants: Lea
     lease_invariants.ended(3, by_leader=True)  # without an answer to a holder
 
 
-def test_a_lease_must_not_end_early(world: World, lease_invariants: LeaseInvariants) -> None:
-    """The time of a lease counts from the sending of the last answered question."""
+def test_an_early_expiry_is_reported(world: World, lease_invariants: LeaseInvariants) -> None:
+    """The TTL counts from when the holder sent its last acknowledged request."""
     lease_invariants.record_grant(1, 4.0, 0.0)
     lease_invariants.record_grant(1, 4.0, 1.0)
     world.now = 4.5
@@ -49,7 +51,7 @@ def test_a_lease_must_not_end_early(world: World, lease_invariants: LeaseInvaria
 
 
 def test_a_renewal_answered_after_the_expiry_is_reported(world: World, lease_invariants: LeaseInvariants) -> None:
-    """A question from before the end of a lease may be answered after it. Then the lease has ended too early."""
+    """If a renewal that was sent before the expiry succeeds after it, the lease expired too early."""
     lease_invariants.record_grant(1, 4.0, 0.0)
     world.now = 4.5
     lease_invariants.ended(1, by_leader=True)
@@ -57,15 +59,17 @@ def test_a_renewal_answered_after_the_expiry_is_reported(world: World, lease_inv
         lease_invariants.record_grant(1, 4.0, 4.0)
 
 
-def test_an_ended_lease_is_not_renewed(world: World, lease_invariants: LeaseInvariants) -> None:
-    """A question from after the end of a lease must not renew it."""
+def test_renewing_a_revoked_lease_is_reported(world: World, lease_invariants: LeaseInvariants) -> None:
+    """A request that was sent after the revocation must not succeed."""
     lease_invariants.ended(1, by_leader=False)
     with pytest.raises(InvariantViolationError, match="ended leases are over"):
         lease_invariants.record_grant(1, 4.0, world.now + 0.1)
 
 
-def test_a_holder_that_relies_on_an_ended_lease_is_reported(world: World, lease_invariants: LeaseInvariants) -> None:
-    """This holds whether the lease ends while the holder relies on it, or the holder relies on it afterwards."""
+def test_a_holder_that_relies_on_an_expired_lease_is_reported(world: World, lease_invariants: LeaseInvariants) -> None:
+    """This holds whether the lease expires while the holder relies on it, or the holder starts to rely on it
+    afterwards.
+    """
     lease_invariants.record_holder(held(world, 0, 1, 0.1))
     lease_invariants.forget_holder(1)
     lease_invariants.ended(1, by_leader=False)
@@ -81,8 +85,10 @@ def test_a_holder_that_relies_on_an_ended_lease_is_reported(world: World, lease_
         lease_invariants.ended(3, by_leader=True)
 
 
-def test_one_holder_follows_the_other(world: World, lease_invariants: LeaseInvariants) -> None:
-    """A lock is free when its holder has released it, its time is over, or its process has ended."""
+def test_consecutive_lock_holders_are_accepted(world: World, lease_invariants: LeaseInvariants) -> None:
+    """A lock is free once its holder has released it, the holder's deadline has passed, or the holder's process has
+    exited.
+    """
     first, second, third = (held(world, place, place, 4.0) for place in range(3))
     lease_invariants.acquired("k", first, 10)
     first.released = True
@@ -102,8 +108,7 @@ def test_two_holders_at_a_time_are_reported(world: World, lease_invariants: Leas
         lease_invariants.acquired("k", held(world, 1, 2, 4.0), 11)
 
 
-def test_tokens_that_do_not_grow_are_reported(world: World, lease_invariants: LeaseInvariants) -> None:
-    """A repeated token is also a violation."""
+def test_a_fencing_token_that_does_not_increase_is_reported(world: World, lease_invariants: LeaseInvariants) -> None:
     first = held(world, 0, 1, 4.0)
     lease_invariants.acquired("k", first, 10)
     first.released = True
@@ -121,8 +126,7 @@ def test_a_write_with_an_old_token_is_reported(lease_invariants: LeaseInvariants
         lease_invariants.check_fenced_writes()
 
 
-def test_large_drift_affects_only_the_exclusivity_of_locks() -> None:
-    """With a larger drift, locks need not be exclusive, but leases still last."""
+def test_large_clock_drift_excuses_overlapping_locks_but_not_early_expiry() -> None:
     world = World(Options(seed=1, drift=0.3))
     lease_invariants = LeaseInvariants(world)
     lease_invariants.acquired("k", held(world, 0, 1, 4.0), 10)

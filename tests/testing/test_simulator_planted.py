@@ -76,7 +76,7 @@ def test_every_replacement_accepts_the_arguments_of_its_original():
 
 @pytest.mark.completeness
 def test_the_catalogue_describes_each_bug() -> None:
-    """Each entry has a description and a number of seeds, and the page has the number of entries."""
+    """Each entry has a description and a seed count, and docs/reliability.md states the number of entries."""
     page = " ".join((Path(__file__).parents[2] / "docs" / "reliability.md").read_text("utf-8").split())
     assert f"a catalogue of {len(CATALOGUE)} bugs" in page
     assert f"detect {sum(not bug.options for bug in CATALOGUE.values())} of them" in page

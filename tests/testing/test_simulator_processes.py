@@ -25,7 +25,7 @@ QUIET = {"seed": 1, "spares": 0, "clients": 1, "holders": 0, "watchers": 0, "cha
 
 
 class TestSimulatedTransport(TransportSuite):
-    """The simulated network keeps the contract of transports."""
+    """The simulated network satisfies the transport contract."""
 
     def run_loop(self, test):
         world = World(Options(seed=1))
@@ -59,8 +59,8 @@ def started(**options):
 
 
 @pytest.mark.parametrize(("fault", "noticed"), [("kill", True), ("cut_power", False)])
-def test_a_killed_process_closes_its_connections_and_a_dead_machine_is_silent(fault, noticed):
-    """So the others replace a killed leader at once, and a dead one after the election timeout."""
+def test_a_kill_closes_connections_but_a_power_cut_leaves_them_half_open(fault, noticed):
+    """A killed leader is therefore replaced immediately, but one that lost power only after the election timeout."""
     with started() as simulation:
         host = simulation.site.leader().process.host
         host.enabled = False
@@ -74,7 +74,7 @@ def test_a_killed_process_closes_its_connections_and_a_dead_machine_is_silent(fa
 
 
 def test_a_reset_connection_causes_no_election():
-    """It is dialed again."""
+    """The peers simply reconnect."""
     with started() as simulation:
         ends = list(simulation.site.network.endpoints)
         for end in ends:
@@ -84,8 +84,8 @@ def test_a_reset_connection_causes_no_election():
         assert 1 == simulation.site.leader().raft.term
 
 
-def test_nothing_writes_after_a_power_cut_in_a_call():
-    """The clean-up of the cancelled tasks does not reach the disk."""
+def test_nothing_is_written_after_a_power_cut_during_a_disk_call():
+    """Cleanup code in the cancelled tasks does not reach the disk."""
     with started(think_s=0.05, snapshot_log_entries=8) as simulation:
         host = simulation.site.hosts[0]
         host.enabled = False
@@ -95,8 +95,8 @@ def test_nothing_writes_after_a_power_cut_in_a_call():
         assert "fsync" == host.volume.disk.calls[-1][0]
 
 
-def test_each_process_has_its_own_time():
-    """A fast clock ends a sleep early, and a pause ends it late."""
+def test_each_process_has_its_own_clock():
+    """A sleep finishes early on a fast clock, and late in a paused process."""
     world, woken = World(Options(seed=1, turn_s=0.0)), {}
     fast, paused = runs = [BaseProcess(BaseHost(world, name), name) for name in ("fast", "paused")]
     fast.host.set_rate(2.0)
@@ -112,8 +112,8 @@ def test_each_process_has_its_own_time():
 
 
 @pytest.mark.posix("lists /dev/fd")
-async def test_a_run_leaves_nothing():
-    """Killed processes free their file descriptors, and an event loop around the run goes on."""
+async def test_a_run_leaks_no_file_descriptors_or_async_generator_hooks():
+    """An event loop that surrounds the run keeps working."""
     before = len(os.listdir("/dev/fd")), sys.get_asyncgen_hooks()
     report = run(Options(**QUIET, crashes=5.0))
     await trio.lowlevel.checkpoint()
@@ -123,7 +123,7 @@ async def test_a_run_leaves_nothing():
     assert before[1] == sys.get_asyncgen_hooks()
 
 
-def test_a_trio_without_the_private_name_is_refused(monkeypatch):
+def test_a_missing_trio_internal_raises_configuration_error(monkeypatch):
     """The error names what is missing."""
     monkeypatch.delattr("trio._core._run.GLOBAL_RUN_CONTEXT")
     with pytest.raises(ConfigurationError, match=r"needs trio\._core\._run\.GLOBAL_RUN_CONTEXT"):
@@ -132,13 +132,13 @@ def test_a_trio_without_the_private_name_is_refused(monkeypatch):
 
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("disaster", ["moved", "copied", "intruder", "majority", "together", "rolled", "neighbour"])
-def test_a_cluster_passes_each_disaster(disaster):
-    """The disaster takes place."""
+def test_a_cluster_survives_each_disaster(disaster):
+    """The test also checks that the disaster really happened."""
     report = run(Options(**QUIET, start="both", in_memory=disaster == "together", disaster=disaster))
     assert (None, 1) == (report.failure, report.counts[f"disasters: {disaster}"])
 
 
-def test_the_modules_import_each_other_in_no_circle():
+def test_the_simulator_has_no_import_cycles():
     """Imports for type checkers count, too."""
     graph = {
         f"{simulator.__name__}.{path.stem}": {

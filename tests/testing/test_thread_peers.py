@@ -1,4 +1,4 @@
-"""``ThreadPeers``: peers with faults for the tests of programs on threads and on asyncio. They run in real time."""
+"""``ThreadPeers``: peers with fault injection for testing threaded and asyncio programs. They run in real time."""
 
 from __future__ import annotations
 
@@ -17,8 +17,7 @@ def peers() -> Iterator[ThreadPeers]:
         yield running
 
 
-def test_threads_have_the_peers_and_their_faults(peers: ThreadPeers) -> None:
-    """Each fault is a ``with`` block."""
+def test_the_blocking_api_injects_faults_with_context_managers(peers: ThreadPeers) -> None:
     former = peers.leader()
     with peers.partition(former):
         leader = peers.leader()
@@ -36,8 +35,8 @@ def test_threads_have_the_peers_and_their_faults(peers: ThreadPeers) -> None:
     assert peers["b"].store.get("key") == 2
 
 
-def test_asyncio_has_the_same_peers(peers: ThreadPeers) -> None:
-    """There, each fault is an ``async with`` block."""
+def test_the_asyncio_api_injects_faults_into_the_same_peers(peers: ThreadPeers) -> None:
+    """Each fault is an async context manager."""
 
     async def test(peers: AsyncioPeers) -> None:
         former = await peers.leader()
@@ -59,7 +58,6 @@ def test_asyncio_has_the_same_peers(peers: ThreadPeers) -> None:
     assert peers.aio.random is peers.random
 
 
-def test_an_error_leaves_the_block_unchanged() -> None:
-    """The error is that of the test, without a group."""
+def test_an_exception_propagates_without_an_exception_group() -> None:
     with pytest.raises(ZeroDivisionError), ThreadPeers(1):
         _ = 1 // 0

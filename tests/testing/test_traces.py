@@ -138,7 +138,7 @@ def test_traces_with_membership_changes_during_faults_are_accepted(count: int) -
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [3, 4])
-def test_partial_traces_of_other_runs_are_accepted(seed: int) -> None:
+def test_partial_traces_of_untraceable_runs_are_accepted(seed: int) -> None:
     """The trace ends before the first restart, snapshot, pre-vote or joint change, and is valid up to there."""
     values = {"chaos_s": "4", "calm_s": "4", "crashes": "0.5", "late_starts": "0", "start": "members"}
     lines, ended = trace_of(
@@ -180,9 +180,9 @@ async def test_real_clusters_are_traced(autojump_clock: trio.abc.Clock) -> None:
 
 
 @pytest.mark.portable
-def test_traces_of_etcd_are_read(trace: list[Event]) -> None:
-    """The envelope of etcd is accepted, and its form of the initial state: an empty log and one change for each first
-    member.
+def test_traces_in_etcds_own_format_are_accepted(trace: list[Event]) -> None:
+    """In etcd, each event has an envelope, and each node starts with an empty log followed by membership changes that
+    add the initial members.
     """
     events: list[Event] = []
     for event in trace:
@@ -344,8 +344,8 @@ def test_falsified_traces_are_rejected(trace: list[Event], falsify: Callable[[li
         "vote-twice",
     ],
 )
-def test_traces_of_wrong_cores_are_rejected(bug: str) -> None:
-    """A trace records the real behaviour of the core, so bugs in elections and in counting make it invalid."""
+def test_traces_of_cores_with_planted_bugs_are_rejected(bug: str) -> None:
+    """A trace records what the core really does, so bugs in elections and quorum counting make it invalid."""
 
     def shows(seed: int) -> bool:
         with planted(bug):
@@ -357,7 +357,7 @@ def test_traces_of_wrong_cores_are_rejected(bug: str) -> None:
 
 @pytest.mark.parametrize("line", ["", "[]", "{}", '{"name": 1}', '{"name": "Commit", "nid": "1"}', "\x00"])
 def test_lines_without_an_event_are_rejected(trace: list[Event], line: str) -> None:
-    """A damaged trace does not pass as a checked one."""
+    """A damaged trace must not pass as valid."""
     verdict = check_trace([*map(json.dumps, trace[:20]), line])
     assert verdict.line == 21
 
@@ -365,8 +365,8 @@ def test_lines_without_an_event_are_rejected(trace: list[Event], line: str) -> N
 # -- patches of the core -----------------------------------------------------------------------------------------------
 
 
-def test_nothing_is_left_in_the_core() -> None:
-    """Outside ``tracing``, the core runs its original functions, so tracing costs nothing there."""
+def test_tracing_restores_the_cores_original_functions() -> None:
+    """Tracing therefore costs nothing outside the ``with`` block."""
     places = [
         (Raft, ("__init__", "become_follower", "become_candidate", "become_leader", "send", "step")),
         (RawNode, ("ready",)),
@@ -390,8 +390,8 @@ def test_nothing_is_left_in_the_core() -> None:
     }
 
 
-def test_members_that_never_begin_are_in_the_trace() -> None:
-    """A short trace also has the initial state of every first member, which the specification requires."""
+def test_members_that_never_start_are_in_the_trace() -> None:
+    """The specification requires an initial state for every initial member, even in a very short trace."""
     lines, ended = trace_of(Options.draw(2).traceable().with_values({"chaos_s": "0.15", "calm_s": "0"}))
     begun = [json.loads(line)["nid"] for line in lines if '"InitState"' in line]
     assert ended is None
@@ -400,8 +400,10 @@ def test_members_that_never_begin_are_in_the_trace() -> None:
     assert check_trace(lines).accepted
 
 
-def test_node_ids_become_decimals() -> None:
-    """A node id becomes its own digits if it has any, otherwise a fixed number, and no node becomes "0"."""
+def test_node_ids_map_to_distinct_decimal_numbers() -> None:
+    """An id such as "n7" keeps its number if that is free. Other ids get a stable generated number, and only the empty
+    id maps to "0".
+    """
     numbers = NodeNumbers()
     assert [numbers.one(node_id) for node_id in ("", "n7", "12", "n12")] == ["0", "7", "12", numbers.one("n12")]
     names = ["alpha", "n0", "n07", "n12", "7", "½", "n٣"]

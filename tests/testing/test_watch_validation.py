@@ -94,8 +94,8 @@ RIGHT["the state first"] = stream(
 
 
 @pytest.mark.parametrize("name", RIGHT)
-def test_right_streams_are_valid(name: str) -> None:
-    """Correct streams are valid with all options, and with an end at any event."""
+def test_correct_streams_are_valid(name: str) -> None:
+    """The cases cover all watch options, and streams that stop early, even in the middle of a revision."""
     assert [] == validate([RIGHT[name]], HISTORY)
 
 
@@ -157,7 +157,9 @@ def test_each_property_can_fail() -> None:
 
 
 def test_unknown_revisions_are_not_checked() -> None:
-    """Changes of unknown revisions are accepted, and so is the previous value of the first change after them."""
+    """Changes at revisions that the history lacks are accepted, and so is the previous value of the first change after
+    them.
+    """
     history = ChangeHistory([one for rev in (1, 2, 7, 8) for one in (HISTORY.at(rev) or {}).values()])
 
     assert [3, 4, 5, 6] == history.unknown
@@ -165,8 +167,10 @@ def test_unknown_revisions_are_not_checked() -> None:
     assert "atomic" not in {one.property for one in validate([stream([*told(1), *told(3)[:1], *told(8)])], history)}
 
 
-def test_a_history_is_made_of_streams_of_everything() -> None:
-    """Several streams can each have a part of the history. Previous values come from earlier changes."""
+def test_a_history_is_assembled_from_unfiltered_streams() -> None:
+    """Each stream may cover only part of the history. Previous values are derived from earlier changes, not taken from
+    the streams.
+    """
     lying = stream(altered(2, previous=2))
     history = ChangeHistory.of_streams([lying, stream([*told(7, 8), mark(8)], since=6)])
 
@@ -175,14 +179,14 @@ def test_a_history_is_made_of_streams_of_everything() -> None:
     assert ["previous"] == [one.property for one in validate([lying], history)]
 
 
-def test_the_last_revision_of_a_stream_may_be_a_part_only() -> None:
+def test_the_last_revision_of_a_stream_is_treated_as_incomplete() -> None:
     """The last revision of a stream is left out of the history, unless a progress event follows it."""
     assert 2 == ChangeHistory.of_streams([stream(ALL[:3])]).newest
     assert 3 == ChangeHistory.of_streams([stream([*told(1, 2, 3), mark(3)])]).newest
 
 
 def test_streams_that_contradict_each_other_are_rejected() -> None:
-    """Streams that filter changes are also rejected as a history."""
+    """A filtered stream cannot be used to build a history either."""
     with pytest.raises(ValueError, match="conflicting changes"):
         ChangeHistory.of_streams([stream(ALL), stream(altered(0, value=7))])
     with pytest.raises(ValueError, match="is filtered"):
@@ -214,7 +218,7 @@ def test_streams_round_trip(tmp_path: Path) -> None:
     ],
 )
 def test_invalid_lines_are_rejected(line: str) -> None:
-    """The error has the number of the line."""
+    """The error includes the line number."""
     begin = '{"watcher": "v", "stream": 1, "event": "begin", "since": 0}\n'
     with pytest.raises(ValueError, match="line 2 is not a valid stream event"):
         read_streams([begin, line, "\n"])
@@ -295,8 +299,10 @@ def test_the_command_reports_violations(tmp_path: Path, capsys: pytest.CaptureFi
     assert 2 == main([str(path)])
 
 
-def test_streams_of_some_keys_alone_are_not_judged(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Without a stream of all changes there is no history to compare with: exit code 2."""
+def test_the_command_exits_with_code_2_without_an_unfiltered_stream(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """There is no history to compare the streams with."""
     path = tmp_path / "streams.jsonl"
     for streams in ([], [RIGHT["a prefix"]]):
         write_streams(streams, path)

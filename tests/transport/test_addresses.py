@@ -21,14 +21,12 @@ from replikv.transport.addresses import Address, parse_address
         ("[fe80::1%eth0]:7001", Address("fe80::1%eth0", 7001)),
     ],
 )
-def test_parses(text: str, expected: Address) -> None:
-    """Host names, IPv4 addresses, and IPv6 addresses in brackets."""
+def test_host_names_ipv4_and_bracketed_ipv6_addresses_are_parsed(text: str, expected: Address) -> None:
     assert expected == parse_address(text)
 
 
 @pytest.mark.parametrize("text", ["10.0.0.1:7001", "name:1", "[::1]:7001", "[fe80::1%eth0]:80"])
-def test_formats_back(text: str) -> None:
-    """``str`` of a parsed address is the original text, including brackets."""
+def test_a_parsed_address_formats_as_its_original_text(text: str) -> None:
     assert text == str(parse_address(text))
 
 
@@ -67,8 +65,8 @@ def test_formats_back(text: str) -> None:
         ("a" * 64 + ":7001", "DNS"),
     ],
 )
-def test_refuses(text: str, words: str) -> None:
-    """An invalid address is rejected when it is given, not when it is dialed."""
+def test_an_invalid_address_raises_configuration_error(text: str, words: str) -> None:
+    """It is rejected when it is configured, rather than when it is dialed."""
     with pytest.raises(ConfigurationError, match=words):
         parse_address(text)
 
@@ -91,8 +89,7 @@ def test_errors_do_not_quote_passwords(text: str) -> None:
     assert "hunter2" not in str(raised.value)
 
 
-def test_port_zero_is_for_listening() -> None:
-    """Port 0 is allowed for listening, not for dialing."""
+def test_port_zero_is_valid_for_listening_but_not_for_dialing() -> None:
     assert Address("127.0.0.1", 0) == parse_address("127.0.0.1:0", listening=True)
     with pytest.raises(ConfigurationError, match="out of range"):
         parse_address("127.0.0.1:0")

@@ -1,6 +1,4 @@
-"""Handshakes with a shared secret, without sockets: which peers are admitted, and what an attacker between them
-can do.
-"""
+"""Shared-secret handshakes without sockets: which peers are admitted, and what a man-in-the-middle can do."""
 
 from __future__ import annotations
 
@@ -129,7 +127,7 @@ def test_the_same_secret_authenticates_both_sides(secret: Secret, purpose: str) 
     ids=["another", "almost", "several", "they have none", "we have none"],
 )
 def test_a_wrong_or_missing_secret_is_refused(ours: Secret, theirs: Secret, purpose: str) -> None:
-    """If the secrets differ, neither side calls ``admit``, and both have a sentence that says what to change."""
+    """Neither side calls ``admit``, and both get a message that says what to change."""
     one, other = dialer(ours, purpose=purpose, admit=never), accepter(theirs, admit=never)
     carry(one, other)
     assert (False, False) == (one.established, other.established)
@@ -143,8 +141,8 @@ def test_a_wrong_or_missing_secret_is_refused(ours: Secret, theirs: Secret, purp
     ("ours", "theirs"),
     [([NEW, OLD], OLD), (OLD, [NEW, OLD]), ([NEW, OLD], NEW), ([NEW, OLD], [OLD, NEW]), ([OTHER, OLD], [NEW, OLD])],
 )
-def test_a_secret_is_changed_in_two_rounds(ours: Secret, theirs: Secret) -> None:
-    """A peer with the new and the old secret accepts peers with either of them."""
+def test_peers_with_any_secret_in_common_authenticate_each_other(ours: Secret, theirs: Secret) -> None:
+    """This allows rotation: a peer with both the new and the old secret accepts peers that have either one."""
     one, other = dialer(ours), accepter(theirs)
     carry(one, other)
     assert one.keys is not None
@@ -174,16 +172,16 @@ def test_an_invalid_secret_is_refused(secret: Any, words: str) -> None:
     assert SECRET not in str(caught.value)
 
 
-def test_a_secret_is_not_shown() -> None:
-    """The repr of a secret, which may appear in logs and tracebacks, has only the number of secrets."""
+def test_repr_does_not_reveal_secrets() -> None:
+    """It may appear in logs and tracebacks, so it shows only the number of secrets."""
     assert "<2 shared secrets>" == repr(SharedSecret([OLD, NEW]))
 
 
 # -- refusals ----------------------------------------------------------------------------------------------------------
 
 
-def test_refusals_after_the_proof_are_authentic() -> None:
-    """A refusal after the proofs is authenticated, so the other side may act on its sentence."""
+def test_refusals_after_the_proof_are_authenticated() -> None:
+    """The other side can therefore act on the reason."""
     one, other = dialer(), accepter(admit=lambda hello, purpose: "removed: no member")
     carry(one, other)
     assert ("removed: no member", False, False) == (one.refusal, one.declined, one.unauthenticated)
@@ -211,8 +209,8 @@ def test_a_refusal_cannot_be_forged(proof: Any) -> None:
         assert ("removed: ha", True) == (other.refusal, other.unauthenticated)
 
 
-def test_a_refusal_without_a_transcript_is_not_authentic() -> None:
-    """A tag without a transcript would be valid on every connection, so such a refusal is not authenticated."""
+def test_a_refusal_without_a_transcript_is_not_authenticated() -> None:
+    """A tag that covers no transcript could be replayed on any connection."""
     words = "removed: again"
     replayable = tag(SECRET.encode(), Label.RESPONDER_REFUSES, b"", words)
     one = dialer()
@@ -221,16 +219,14 @@ def test_a_refusal_without_a_transcript_is_not_authentic() -> None:
     assert (words, True) == (one.refusal, one.unauthenticated)
 
 
-def test_a_refusal_of_many_words_is_cut() -> None:
-    """A refusal with a long node id or address is cut to the limit, and is still authenticated."""
+def test_a_long_refusal_is_truncated_and_still_authenticated() -> None:
+    """A long node id or address can cause one."""
     one, other = dialer(), accepter(admit=lambda hello, purpose: "removed: " + "x" * HANDSHAKE_BYTES_MAX)
     carry(one, other)
     assert ("removed: " + "x" * 491, False) == (one.refusal, one.unauthenticated)
 
 
-def test_a_tampered_or_reflected_refusal_is_not_authentic() -> None:
-    """A refusal is not authenticated if its words were changed, or if its proof is for the opposite direction."""
-
+def test_a_tampered_or_reflected_refusal_is_not_authenticated() -> None:
     def reword(number: int, body: bytes) -> bytes:
         return changed(body, reason="removed: x") if fields_of(body)["kind"] == "refusal" else body
 
@@ -249,8 +245,7 @@ def test_a_tampered_or_reflected_refusal_is_not_authentic() -> None:
 # -- attacks -----------------------------------------------------------------------------------------------------------
 
 
-def test_no_two_handshakes_are_equal() -> None:
-    """No two handshakes of the same peers have the same nonce, proof or key."""
+def test_handshakes_never_repeat_a_nonce_proof_or_key() -> None:
     seen: list[bytes] = []
     for _ in range(20):
         one, other = dialer(), accepter()
@@ -302,14 +297,13 @@ def test_reflected_frames_are_refused(purpose: str) -> None:
 
 
 def test_each_use_of_the_secret_has_its_own_tag() -> None:
-    """Each use of the secret has a different tag."""
     made = {tag(SECRET.encode(), label, bytes(32)) for label in Label}
     assert len(Label) == len(made)
 
 
 @pytest.mark.parametrize("label", [label for label in Label if label is not Label.DIALER])
 def test_the_responder_refuses_a_tag_with_another_label(label: Label) -> None:
-    """The responder accepts no tag with another label, even with the right secret and transcript."""
+    """This holds even if the secret and the transcript are correct."""
     (hello,) = bodies(dialer().start())
     victim = accepter(admit=never)
     challenge, _ = bodies(victim.receive(hello))
@@ -323,7 +317,7 @@ def test_the_responder_refuses_a_tag_with_another_label(label: Label) -> None:
     [(NEW, Label.ADMITTED), *((OLD.encode(), label) for label in Label if label is not Label.ADMITTED)],
 )
 def test_the_dialer_refuses_a_tag_with_another_label(secret: bytes, label: Label) -> None:
-    """The dialer accepts no tag with another label, nor one of another secret that both sides know."""
+    """It also refuses a tag made with a different secret from the one in use, even if both sides know that secret."""
     victim = dialer([OLD, NEW])
     (hello,) = bodies(victim.start())
     challenge, proofs = bodies(accepter([OLD, NEW]).receive(hello))
@@ -342,9 +336,9 @@ def test_too_many_proofs_are_refused() -> None:
     assert ours.shared(transcript, junk * SECRETS_MAX + good) is None
 
 
-def test_proofs_and_seals_match_the_documented_format() -> None:
-    """The bytes are those of ``docs/format.md``, computed here without the code under test. Any difference would break
-    the protocol.
+def test_proofs_and_macs_match_the_documented_format() -> None:
+    """The expected bytes follow ``docs/format.md``, and are computed independently. Any difference would break the
+    protocol.
     """
     one, other = dialer(), accepter()
     hello, challenge, proofs, proof, admitted = carry(one, other)
@@ -379,7 +373,9 @@ class Comparisons:
 
 
 def test_tags_are_compared_in_constant_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Proofs, refusals and seals are compared with ``compare_digest``, and all alternatives are always compared."""
+    """Proofs and frame MACs are compared with ``compare_digest``, and a match does not skip the remaining
+    candidates.
+    """
     compare = Comparisons()
     monkeypatch.setattr(hmac, "compare_digest", compare)
     ours, transcript = SharedSecret(OLD), bytes(32)
@@ -433,8 +429,7 @@ def test_a_tampered_purpose_is_detected(asked: str, heard: str) -> None:
 
 
 @pytest.mark.parametrize("nonce", [b"", bytes(31), bytes(33)])
-def test_a_nonce_of_another_length_is_refused(nonce: bytes) -> None:
-    """A nonce with another length, or a copy of the own one, ends the connection."""
+def test_a_nonce_of_the_wrong_length_is_a_protocol_error(nonce: bytes) -> None:
     (hello,) = bodies(dialer().start())
     with pytest.raises(ProtocolError, match="the nonce has"):
         accepter().receive(changed(hello, nonce=nonce))
@@ -452,8 +447,8 @@ def test_a_downgrade_to_no_authentication_is_refused() -> None:
     assert (True, True) == (one.unauthenticated, other.unauthenticated)
 
 
-def test_the_mechanism_of_a_later_version_is_refused() -> None:
-    """An unknown mechanism of a later version is refused with a sentence."""
+def test_an_unknown_mechanism_is_refused_with_a_reason() -> None:
+    """A later version might introduce one."""
     other = accepter()
     other.receive(changed(bodies(dialer().start())[0], auth="ed25519"))
     assert "b authenticates by 'hmac-sha256', a by 'ed25519': configure both the same way" == other.refusal
@@ -461,7 +456,6 @@ def test_the_mechanism_of_a_later_version_is_refused() -> None:
 
 @given(data=st.data())
 def test_any_changed_byte_fails_the_handshake(data: st.DataObject) -> None:
-    """If any byte of a handshake changes, the handshake fails."""
     number = data.draw(st.integers(0, 4))
 
     def change(at: int, body: bytes) -> bytes:
@@ -499,8 +493,8 @@ KEY = bytes(range(32))
     frames=st.lists(st.binary(max_size=40), max_size=8),
     cuts=st.lists(st.integers(min_value=1, max_value=30), min_size=1, max_size=20),
 )
-def test_sealed_frames_arrive_however_they_are_cut(frames: list[bytes], cuts: list[int]) -> None:
-    """Sealed frames are decoded correctly, however the stream is split. Each is 16 bytes longer."""
+def test_authenticated_frames_decode_however_the_stream_is_split(frames: list[bytes], cuts: list[int]) -> None:
+    """The MAC adds 16 bytes to each frame."""
     sealer, decoder, decoded, turn = MacFrameEncoder(KEY), MacFrameDecoder(40, KEY), list[bytes](), 0
     stream = b"".join(sealer.encode([frame]) for frame in frames[:4]) + sealer.encode(frames[4:])
     assert len(encode_frames(frames)) + MAC_BYTES * len(frames) == len(stream)
@@ -516,8 +510,8 @@ def test_sealed_frames_arrive_however_they_are_cut(frames: list[bytes], cuts: li
     position=st.integers(0, 200),
     flip=st.integers(1, 255),
 )
-def test_a_changed_byte_breaks_a_seal(frames: list[bytes], position: int, flip: int) -> None:
-    """After a changed byte, in a header, a frame or a seal, no further frame is accepted."""
+def test_no_frame_is_accepted_from_a_tampered_byte_onwards(frames: list[bytes], position: int, flip: int) -> None:
+    """The byte may be in a header, a payload or a MAC."""
     stream = bytearray(MacFrameEncoder(KEY).encode(frames))
     position %= len(stream)
     stream[position] ^= flip
@@ -532,7 +526,7 @@ def test_a_changed_byte_breaks_a_seal(frames: list[bytes], position: int, flip: 
 @pytest.mark.parametrize(
     "order", [[0, 0], [1], [0, 2], [1, 0], [0, 1, 2, 1]], ids=["repeated", "first lost", "lost", "moved", "old"]
 )
-def test_frames_that_are_repeated_left_out_or_moved_are_detected(order: list[int]) -> None:
+def test_replayed_dropped_and_reordered_frames_are_detected(order: list[int]) -> None:
     """A frame is valid only at its position in its connection."""
     sealer, decoder = MacFrameEncoder(KEY), MacFrameDecoder(40, KEY)
     sealed = [sealer.encode([b"same"]) for _ in range(3)]
@@ -540,8 +534,7 @@ def test_frames_that_are_repeated_left_out_or_moved_are_detected(order: list[int
         decoder.feed(b"".join(sealed[number] for number in order))
 
 
-def test_frames_of_the_other_direction_are_refused() -> None:
-    """A frame of one direction is not valid in the other."""
+def test_a_frame_is_valid_only_in_its_own_direction() -> None:
     one, other = dialer(), accepter()
     carry(one, other)
     assert one.keys is not None
@@ -552,8 +545,7 @@ def test_frames_of_the_other_direction_are_refused() -> None:
 
 
 @pytest.mark.parametrize(("length", "allowed"), [(0, True), (40, True), (41, False)])
-def test_the_frame_limit_excludes_the_seal(length: int, allowed: bool) -> None:
-    """The limit applies to the frame without its seal."""
+def test_the_frame_limit_excludes_the_mac(length: int, allowed: bool) -> None:
     stream, decoder = MacFrameEncoder(KEY).encode([bytes(length)]), MacFrameDecoder(40, KEY)
     if allowed:
         assert [bytes(length)] == decoder.feed(stream)
@@ -562,8 +554,8 @@ def test_the_frame_limit_excludes_the_seal(length: int, allowed: bool) -> None:
         decoder.feed(stream[:4])
 
 
-def test_a_frame_too_short_for_a_seal_is_refused() -> None:
-    """A frame without a seal is invalid, also an empty one."""
+def test_a_frame_too_short_for_a_mac_is_refused() -> None:
+    """This includes an empty frame."""
     for frame in (b"", b"x" * 15):
         with pytest.raises(ProtocolError, match="MAC is invalid"):
             MacFrameDecoder(40, KEY).feed(encode_frames([frame]))

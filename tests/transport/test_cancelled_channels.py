@@ -83,7 +83,7 @@ async def exchange(channel: Channel) -> None:
 async def test_a_channel_call_can_be_cancelled_at_any_checkpoint(
     kind: type[TransportFixture], opening: Callable[[RunningTransport, RunningTransport], Awaitable[Channel]]
 ) -> None:
-    """A call that is cancelled at any checkpoint leaves nothing open on either side, and the next one works."""
+    """No task or file descriptor leaks on either side, and the next call works."""
     async with kind().running("a", "b") as (a, b):
         await a.connect(b)
         await trio.sleep(0.05)  # the connections of the start end meanwhile

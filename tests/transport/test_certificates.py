@@ -1,4 +1,4 @@
-"""Certificates that expire soon cause warnings, in time and not too early."""
+"""Warnings about certificates that are about to expire."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ LONG_AGO, SOON = NOW - datetime.timedelta(days=300), NOW + datetime.timedelta(da
     ],
 )
 def test_the_expiry_warning_begins_in_time(life_days: float, left_days: float, words: str | None) -> None:
-    """The warning begins 30 days before the end, or in the last sixth of a shorter validity."""
+    """It starts 30 days before expiry, or in the last sixth of the validity period if that is shorter."""
     end_s = 335 * DAY_S
     told = expiry_warning("a", Validity(end_s - life_days * DAY_S, end_s), end_s - left_days * DAY_S)
     assert words is None if told is None else words is not None and words in told
@@ -44,7 +44,7 @@ def own_validity(pair):
     return complete_handshake(tls.accept(), tls.dial(HOST))
 
 
-def test_the_local_certificate_that_expires_first_counts() -> None:
+def test_the_earlier_expiry_of_the_two_local_certificates_is_used() -> None:
     early, late = contexts(not_after=SOON), contexts(not_after=SOON + datetime.timedelta(days=9))
     for pair in ((early[0], late[1]), (late[0], early[1])):
         assert SOON.timestamp() == own_validity(pair).end
@@ -53,7 +53,7 @@ def test_the_local_certificate_that_expires_first_counts() -> None:
 
 
 async def test_the_doctor_and_the_log_warn_of_expiring_certificates() -> None:
-    """The doctor and the log warn of the own certificate, and of those that other members sent."""
+    """A peer warns about its own certificate, and about those that other members present."""
     members = {node_id: f"{HOST}:{port}" for node_id, port in zip("ab", free_ports(2), strict=True)}
     settings = Settings(heartbeat_interval_s=0.05, election_timeout_s=0.5, reconnect_delay_max_s=0.1)
     ends = {"a": SOON + datetime.timedelta(days=300), "b": SOON}

@@ -1,4 +1,4 @@
-"""Both transports of replikv pass the public suite for transports. TCP uses real sockets on loopback."""
+"""Both built-in transports pass the public conformance suite. The TCP transport uses real loopback sockets."""
 
 from __future__ import annotations
 

@@ -86,8 +86,7 @@ def carry(dialer: Handshake, accepter: Handshake) -> list[str]:
     return kinds
 
 
-def test_both_sides_learn_of_each_other() -> None:
-    """After four frames, each side knows the hello of the other, the purpose and the version."""
+def test_a_handshake_exchanges_hellos_purpose_and_version_in_four_frames() -> None:
     asked: list[tuple[Hello, str]] = []
 
     def admit(hello: Hello, purpose: str) -> None:
@@ -106,7 +105,6 @@ def test_both_sides_learn_of_each_other() -> None:
     [((1, 1), (1, 3), 1), ((1, 3), (2, 5), 3), ((2, 2), (1, 9), 2), ((4, 7), (7, 7), 7)],
 )
 def test_the_highest_common_version_is_used(ours: tuple[int, int], theirs: tuple[int, int], version: int) -> None:
-    """The two sides use the highest version that both support, whichever side dials."""
     hello = dataclasses.replace(A, protocol_min=ours[0], protocol_max=ours[1])
     answer = dataclasses.replace(B, protocol_min=theirs[0], protocol_max=theirs[1])
     dialer, accepter = initiator(hello), responder(answer)
@@ -117,7 +115,7 @@ def test_the_highest_common_version_is_used(ours: tuple[int, int], theirs: tuple
 
 @pytest.mark.parametrize("purpose", [FRAMES, CHANNEL, CALL])
 def test_a_peer_without_a_common_version_is_refused(purpose: str) -> None:
-    """Without a common version, the refusal has both ranges, and ``admit`` is not called."""
+    """The refusal is the direct reply to the hello, and includes both version ranges."""
     hello = dataclasses.replace(A, protocol_min=3, protocol_max=4)
     dialer, accepter = initiator(hello, purpose=purpose), responder(dataclasses.replace(B, protocol_max=2))
     assert ["hello", "refusal"] == carry(dialer, accepter)
@@ -129,8 +127,8 @@ def test_a_peer_without_a_common_version_is_refused(purpose: str) -> None:
 
 
 @pytest.mark.parametrize("sentence", ["b has lost its disk", ""])
-def test_the_responder_refuses(sentence: str) -> None:
-    """Any string that ``admit`` returns is a refusal that both sides know, even an empty one."""
+def test_a_refusal_by_the_responder_reaches_both_sides(sentence: str) -> None:
+    """Any string that ``admit`` returns is a refusal, even an empty one."""
     dialer, accepter = initiator(), responder(admit=lambda hello, purpose: sentence)
     assert ["hello", "challenge", "proof", "refusal"] == carry(dialer, accepter)
     assert (sentence, sentence) == (dialer.refusal, accepter.refusal)
@@ -138,7 +136,7 @@ def test_the_responder_refuses(sentence: str) -> None:
 
 
 @pytest.mark.parametrize("sentence", ["another cluster", ""])
-def test_the_dialer_refuses(sentence: str) -> None:
+def test_a_refusal_by_the_dialer_reaches_both_sides(sentence: str) -> None:
     """The dialer sends its refusal instead of its proof, and the responder never calls ``admit``."""
 
     def never(hello: Hello, purpose: str) -> str | None:
@@ -151,7 +149,7 @@ def test_the_dialer_refuses(sentence: str) -> None:
 
 @pytest.mark.parametrize("hello", [A, B, dataclasses.replace(A, cluster_id=""), dataclasses.replace(B, cluster_id="x")])
 def test_a_call_is_accepted_from_any_cluster_and_node_id(hello: Hello) -> None:
-    """A call is accepted from a dialer with another cluster id, or with the node id of the responder."""
+    """This includes the responder's own node id."""
     dialer, accepter = initiator(hello, purpose=CALL), responder(B)
     assert ["hello", "challenge", "proof", "proof"] == carry(dialer, accepter)
     assert (True, True) == (dialer.established, accepter.established)
@@ -159,8 +157,8 @@ def test_a_call_is_accepted_from_any_cluster_and_node_id(hello: Hello) -> None:
 
 
 @pytest.mark.parametrize("purpose", [FRAMES, CHANNEL])
-def test_a_responder_with_the_node_id_of_the_dialer_is_refused(purpose: str) -> None:
-    """A peer that answers with the node id of the dialer is refused: it is the dialer itself, or configured wrongly."""
+def test_a_connection_between_peers_with_the_same_node_id_is_refused(purpose: str) -> None:
+    """Either the peer dialed itself, or one of the two is misconfigured."""
     dialer, accepter = initiator(purpose=purpose), responder(A)
     assert ["hello", "refusal"] == carry(dialer, accepter)
     assert "a is the node id of both sides" in str(dialer.refusal)
@@ -175,15 +173,15 @@ def test_a_responder_with_the_node_id_of_the_dialer_is_refused(purpose: str) -> 
     ],
 )
 def test_an_unknown_authentication_or_purpose_is_refused(fields: dict[str, Any], words: str) -> None:
-    """An unknown authentication or purpose, as of a later version, is refused with a sentence."""
+    """A later version might send one. The reason quotes the unknown value."""
     accepter = responder()
     answer = accepter.receive(frame(**fields))
     assert "refusal" == cbor2.loads(body_of(answer)[len(MAGIC) :])["kind"]
     assert words in str(accepter.refusal)
 
 
-def test_unknown_fields_and_attributes_are_skipped() -> None:
-    """Unknown fields and attributes, as of a later version, are ignored."""
+def test_unknown_fields_and_attributes_are_tolerated() -> None:
+    """A later version might send them. Unknown fields are ignored, and unknown attributes are kept."""
     accepter = responder()
     accepter.receive(frame(colour="green", nested={"a": [1, 2.5, None]}, attributes={"zone": "eu-1"}))
     assert accepter.theirs == dataclasses.replace(A, attributes={"zone": "eu-1"})
@@ -213,7 +211,7 @@ def test_unknown_fields_and_attributes_are_skipped() -> None:
     ],
 )
 def test_malformed_fields_are_a_protocol_error(fields: dict[str, Any], words: str) -> None:
-    """A missing field, another type, a tag, a key that is not text, or deep nesting is a ProtocolError."""
+    """The cases cover missing fields, wrong types, CBOR tags, non-string keys and deep nesting."""
     with pytest.raises(ProtocolError, match=words):
         responder().receive(frame(**fields))
 
@@ -237,7 +235,9 @@ def test_malformed_fields_are_a_protocol_error(fields: dict[str, Any], words: st
     ids=range(12),
 )
 def test_malformed_bytes_are_rejected(body: bytes, words: str) -> None:
-    """Both sides reject malformed bytes: without magic or map, cut, too long, indefinite, duplicate or deep."""
+    """Both sides reject a missing magic prefix, a payload that is not a map, truncated or oversized frames, indefinite
+    lengths, duplicate keys and deep nesting.
+    """
     for side in (responder(), initiator()):
         with pytest.raises(ProtocolError, match=words):
             side.receive(body)
@@ -260,8 +260,7 @@ def test_an_answer_for_another_purpose_is_a_protocol_error(asked: str, answered:
         initiator(purpose=asked).receive(frame(kind="challenge", node_id="b", purpose=answered))
 
 
-def test_a_refusal_is_fit_for_a_log() -> None:
-    """The sentence of a refusal is cut to the limit, and has no control characters."""
+def test_a_received_refusal_is_truncated_and_sanitized_for_logging() -> None:
     dialer = initiator()
     dialer.receive(MAGIC + cbor2.dumps({"kind": "refusal", "reason": "no\x1b[2J\n" + "x" * 2000}))
     assert dialer.refusal is not None
@@ -269,16 +268,15 @@ def test_a_refusal_is_fit_for_a_log() -> None:
     assert 500 == len(dialer.refusal)
 
 
-def test_our_own_hello_may_not_be_too_long() -> None:
-    """An own hello that is too long for other peers raises ConfigurationError."""
+def test_an_oversized_local_hello_raises_configuration_error() -> None:
+    """Other peers would reject it."""
     dialer = initiator(dataclasses.replace(A, attributes={"novel": "x" * 5000}))
     with pytest.raises(ConfigurationError, match="shorten"):
         dialer.start()
 
 
 @given(body=st.binary(max_size=200), rest=st.binary(max_size=20))
-def test_any_bytes_are_a_protocol_error(body: bytes, rest: bytes) -> None:
-    """Random bytes after the magic are never accepted, and raise only ProtocolError."""
+def test_random_bytes_after_the_magic_prefix_are_a_protocol_error(body: bytes, rest: bytes) -> None:
     for side in (initiator(), responder()):
         with pytest.raises(ProtocolError):
             side.receive(MAGIC + body + rest)
@@ -290,7 +288,7 @@ def test_any_bytes_are_a_protocol_error(body: bytes, rest: bytes) -> None:
     value=st.integers(min_value=0, max_value=255),
 )
 def test_a_changed_byte_causes_no_unexpected_error(purpose: str, position: int, value: int) -> None:
-    """A hello with one changed byte is accepted, refused with a sentence, or a ProtocolError."""
+    """A hello with one changed byte is accepted, is refused with a reason, or raises ProtocolError."""
     body = bytearray(frame(purpose=purpose))
     body[position] = value
     accepter = responder()

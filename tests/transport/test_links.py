@@ -1,4 +1,4 @@
-"""The times at which peers are dialed again."""
+"""Reconnection and backoff on the links to other peers."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ async def pauses(script: list[float | PeerConnectionError]) -> tuple[list[float]
 
 
 def test_backoff_doubles_up_to_its_cap() -> None:
-    """Each pause is between half and all of a value that doubles from ``reconnect_delay_s`` to
+    """Each delay is jittered between 50% and 100% of a value that doubles from ``reconnect_delay_s`` up to
     ``reconnect_delay_max_s``.
     """
     backoff = Backoff(SETTINGS, random.Random(1))
@@ -68,15 +68,15 @@ def test_backoff_doubles_up_to_its_cap() -> None:
 
 
 async def test_an_unreachable_peer_is_dialed_with_backoff(autojump_clock: trio.testing.MockClock) -> None:
-    """An unreachable peer is dialed after longer and longer pauses, without a call of the receiver."""
+    """The receiver is not notified of the failed attempts."""
     drawn, receiver = await pauses([PeerConnectionError("no route")] * 6)
     for pause_s, longest_s in zip(drawn, [0.1, 0.2, 0.4, 0.8, 1.0, 1.0], strict=True):
         assert longest_s / 2 <= round(pause_s, 6) <= longest_s
     assert [] == receiver.events
 
 
-async def test_a_long_connection_resets_the_backoff(autojump_clock: trio.testing.MockClock) -> None:
-    """After a long connection, the pauses are short again. After a short one, they go on growing."""
+async def test_a_long_lived_connection_resets_the_backoff(autojump_clock: trio.testing.MockClock) -> None:
+    """After a short-lived connection, the delays keep growing."""
     failure = PeerConnectionError("no route")
     drawn, _ = await pauses([failure, failure, failure, 5.0])
     assert drawn[3] <= 0.1
@@ -84,22 +84,26 @@ async def test_a_long_connection_resets_the_backoff(autojump_clock: trio.testing
     assert drawn[3] >= 0.4
 
 
-async def test_a_refusing_peer_is_dialed_slowly(autojump_clock: trio.testing.MockClock) -> None:
-    """After a refusal, the receiver gets its sentence, and the next pause is the longest."""
+async def test_a_peer_that_refuses_us_is_redialed_at_the_maximum_backoff(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    """The receiver is given the reason for the refusal."""
     drawn, receiver = await pauses([RefusedError("lost its disk")])
     assert drawn[0] >= 0.5
     assert [("refused", "b", "lost its disk")] == receiver.events
 
 
-async def test_a_rejected_peer_is_dialed_slowly(autojump_clock: trio.testing.MockClock) -> None:
-    """If we reject the other side, the next pause is the longest, and the receiver is not called."""
+async def test_a_peer_that_we_decline_is_redialed_at_the_maximum_backoff(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    """The receiver is not notified."""
     drawn, receiver = await pauses([DeclinedError("lost its disk")])
     assert drawn[0] >= 0.5
     assert [] == receiver.events
 
 
 async def test_connected_and_disconnected_alternate(autojump_clock: trio.testing.MockClock) -> None:
-    """Each connection causes one call of ``connected`` and one of ``disconnected``, also if the link is dropped."""
+    """Each connection causes one ``connected`` call and one ``disconnected`` call, even if the link is dropped."""
     _, receiver = await pauses([1.0, PeerConnectionError("no route"), 1.0])
     assert ["connected", "disconnected"] * 2 == [event[0] for event in receiver.events]
     receiver = RecordingReceiver("a")
@@ -116,7 +120,7 @@ async def test_connected_and_disconnected_alternate(autojump_clock: trio.testing
 
 
 async def test_a_new_address_is_dialed_at_once(autojump_clock: trio.testing.MockClock) -> None:
-    """A new address ends the pause, and the next pauses are short again."""
+    """A new address interrupts the current delay and resets the backoff."""
     failure = PeerConnectionError("no route")
     link = ScriptedLink(RecordingReceiver("a"), [failure] * 100)
     link.redirect("old")

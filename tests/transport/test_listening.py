@@ -1,4 +1,4 @@
-"""The address that a peer listens on: taken, not in DNS yet, or unprotected."""
+"""Listen addresses that are in use, not yet in DNS, or exposed without authentication."""
 
 from __future__ import annotations
 
@@ -55,8 +55,8 @@ async def wait_open(cluster: Cluster) -> str:
 # -- addresses that cannot be bound ------------------------------------------------------------------------------------
 
 
-async def test_a_taken_port_raises_address_error(autojump_clock: trio.abc.Clock) -> None:
-    """A port that is taken raises AddressError, an OSError, with the address and advice."""
+async def test_a_port_in_use_raises_address_error(autojump_clock: trio.abc.Clock) -> None:
+    """The error is also an OSError, and includes the address and a remedy."""
     (port,) = free_ports(1)
     with socket.create_server((HOST, port)), pytest.raises(AddressError) as caught:
         async with Cluster("a", address=f"{HOST}:{port}"):
@@ -69,7 +69,7 @@ async def test_a_taken_port_raises_address_error(autojump_clock: trio.abc.Clock)
 
 
 async def test_binding_a_busy_port_is_retried() -> None:
-    """The former process of a peer may still have the port for a moment, so the bind is repeated."""
+    """The peer's previous process may hold the port a moment longer."""
     (port,) = free_ports(1)
     cluster = Cluster("a", address=f"{HOST}:{port}", settings=QUICK)
     with trio.fail_after(10), structlog.testing.capture_logs() as logs:
@@ -83,9 +83,7 @@ async def test_binding_a_busy_port_is_retried() -> None:
 
 
 async def test_a_peer_waits_until_its_host_name_resolves(names: LateNames) -> None:
-    """The peer waits until its host name can be resolved, and reports it in the log and the doctor. Then it starts
-    normally.
-    """
+    """Meanwhile it reports the problem in the log and in ``doctor()``."""
     (port,) = free_ports(1)
     cluster = Cluster("a", address=f"app-0.app.svc:{port}", settings=QUICK)
     with trio.fail_after(10), structlog.testing.capture_logs() as logs:
@@ -104,7 +102,6 @@ async def test_a_peer_waits_until_its_host_name_resolves(names: LateNames) -> No
 
 
 async def test_waiting_for_the_host_name_can_be_cancelled(names: LateNames) -> None:
-    """A peer that waits for its host name can be cancelled, and leaves nothing open."""
     with trio.move_on_after(0.2) as scope:
         async with Cluster("a", address="typing-eror:7001", settings=QUICK):
             raise AssertionError("nobody may come here")
@@ -122,10 +119,8 @@ async def test_waiting_for_the_host_name_can_be_cancelled(names: LateNames) -> N
         ("db1", OSError(errno.EMFILE, "Too many open files"), False, "Too many open files"),
     ],
 )
-def test_only_names_are_tried_again(host: str, error: OSError, mends: bool, words: str) -> None:
-    """Only host names are tried again, because they may lead elsewhere later. An IP address of another machine is a
-    mistake.
-    """
+def test_only_host_name_failures_may_succeed_later(host: str, error: OSError, mends: bool, words: str) -> None:
+    """A host name may resolve differently later, whereas another host's IP address is a configuration error."""
     address = Address(host, 80)
     failure = AddressError(error.errno, listen_failure(address, error))
     failure.__cause__ = error
@@ -149,7 +144,7 @@ def test_only_names_are_tried_again(host: str, error: OSError, mends: bool, word
     ],
 )
 def test_only_loopback_addresses_count_as_local(hosts: list[str], exposed: bool) -> None:
-    """Other machines can reach every address except loopback."""
+    """Other hosts can reach every address except loopback."""
     assert exposed == is_exposed(hosts)
 
 
@@ -172,7 +167,7 @@ async def meet(*clusters: Cluster, within_s: float) -> bool:
     return False
 
 
-async def test_a_secret_takes_one_argument_or_one_variable(variable: pytest.MonkeyPatch) -> None:
+async def test_the_secret_can_come_from_an_argument_or_the_environment(variable: pytest.MonkeyPatch) -> None:
     """``secret=`` and REPLIKV_SECRET are equivalent. An explicit transport with a secret takes precedence over the
     variable.
     """
@@ -192,7 +187,7 @@ async def test_a_secret_takes_one_argument_or_one_variable(variable: pytest.Monk
 
 
 def test_an_invalid_secret_raises_at_once(variable: pytest.MonkeyPatch) -> None:
-    """An invalid secret raises at once, also an empty variable, because without a secret any process could join."""
+    """This includes an empty variable, because any process could join a cluster that has no secret."""
     with pytest.raises(ConfigurationError, match="secret has 5 bytes"):
         Cluster("a", secret="short")
     with pytest.raises(ConfigurationError, match="cannot be combined"):

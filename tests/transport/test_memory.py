@@ -1,4 +1,4 @@
-"""The network in memory and its faults, with a mock clock."""
+"""The in-memory network and its fault injection, on a mock clock."""
 
 from __future__ import annotations
 
@@ -72,10 +72,10 @@ ALL = {"a>b", "a>c", "b>a", "b>c", "c>a", "c>b"}
     ],
     ids=["none", "majority", "all apart", "one in no group", "bridge", "isolate", "one way", "both"],
 )
-async def test_each_fault_drops_only_its_directions(
+async def test_each_fault_drops_frames_only_in_the_affected_directions(
     fault: object, expected: set[str], autojump_clock: trio.testing.MockClock
 ) -> None:
-    """Each fault drops the frames of exactly its directions, and ``heal`` ends them all."""
+    """``heal`` restores all directions."""
     network = MemoryNetwork()
     async with connected(network, *NODES) as peers:
         assert callable(fault)
@@ -88,7 +88,6 @@ async def test_each_fault_drops_only_its_directions(
 
 
 async def test_a_partition_drops_frames_in_transit(autojump_clock: trio.testing.MockClock) -> None:
-    """A partition also drops frames that were sent before it and have not arrived."""
     network = MemoryNetwork()
     network.set_faults(delay_s=(1.0, 1.0))
     async with connected(network, "a", "b") as peers:
@@ -102,7 +101,7 @@ async def test_a_partition_drops_frames_in_transit(autojump_clock: trio.testing.
 
 
 async def test_dialing_into_a_partition_fails_until_it_heals(autojump_clock: trio.testing.MockClock) -> None:
-    """A new connection needs both directions. The links connect by themselves once both work."""
+    """A new connection needs both directions. The link connects automatically once both work."""
     network = MemoryNetwork()
     network.cut("b", "a")
     async with trio.open_nursery() as nursery:
@@ -133,8 +132,7 @@ async def test_delayed_frames_arrive_in_order(autojump_clock: trio.testing.MockC
         assert 0.3 <= times[-1] - began <= 0.5 + 1e-6
 
 
-async def test_without_faults_nothing_takes_time(autojump_clock: trio.testing.MockClock) -> None:
-    """Without faults, frames arrive at the time of sending."""
+async def test_frames_arrive_instantly_without_faults(autojump_clock: trio.testing.MockClock) -> None:
     async with connected(MemoryNetwork(), "a", "b") as peers:
         began = trio.current_time()
         peers["a"].transport.send("b", b"frame")
@@ -154,9 +152,7 @@ async def test_without_faults_nothing_takes_time(autojump_clock: trio.testing.Mo
 async def test_loss_and_duplication_have_the_configured_rates(
     faults: dict[str, float], least: int, most: int, autojump_clock: trio.testing.MockClock
 ) -> None:
-    """The configured shares of frames are lost or duplicated, without an error for the sender. Both can be switched
-    off.
-    """
+    """The sender sees no error, and both faults can be switched off again."""
     network = MemoryNetwork(seed=2)
     async with connected(network, "a", "b") as peers:
         network.set_faults(loss=faults.get("loss", 0.0), duplication=faults.get("duplication", 0.0))
@@ -214,7 +210,7 @@ async def test_frames_in_transit_count_towards_the_limit(autojump_clock: trio.te
 
 @pytest.mark.parametrize("fault", ["partition", "isolate", "cut"])
 async def test_a_partition_breaks_channels(fault: str, autojump_clock: trio.testing.MockClock) -> None:
-    """A partition breaks both ends of the channels across it, also for tasks that wait. Other channels stay open."""
+    """Both ends of a channel that crosses it break, and blocked tasks get an error. Other channels stay open."""
     network = MemoryNetwork()
     async with connected(network, *NODES) as peers:
         broken = trio.Event()
@@ -248,8 +244,7 @@ async def test_a_partition_breaks_channels(fault: str, autojump_clock: trio.test
     "faults",
     [{"loss": -0.1}, {"loss": 1.1}, {"duplication": 2}, {"reordering": float("nan")}],
 )
-def test_chances_out_of_range_are_refused(faults: dict[str, float]) -> None:
-    """A probability must be between 0 and 1."""
+def test_probabilities_outside_0_to_1_are_rejected(faults: dict[str, float]) -> None:
     with pytest.raises(ConfigurationError, match="probability from 0 to 1"):
         MemoryNetwork().set_faults(**faults)  # type: ignore[arg-type]
 
@@ -261,8 +256,9 @@ def test_delays_out_of_range_are_refused(delay_s: tuple[float, float]) -> None:
         MemoryNetwork().set_faults(delay_s=delay_s)
 
 
-async def test_transports_without_a_common_network_are_isolated(autojump_clock: trio.testing.MockClock) -> None:
-    """Transports without a common network do not reach each other."""
+async def test_transports_without_a_shared_network_can_listen_on_the_same_address(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     async with trio.open_nursery() as nursery:
         for _ in range(2):
             transport, receiver = MemoryTransport(), RecordingReceiver("a")
@@ -278,8 +274,9 @@ async def test_transports_without_a_common_network_are_isolated(autojump_clock: 
         nursery.cancel_scope.cancel()
 
 
-async def test_a_forgotten_peer_is_not_heard(autojump_clock: trio.testing.MockClock) -> None:
-    """When a peer is dropped, its frames in transit are dropped, and its connection ends."""
+async def test_dropping_a_peer_discards_its_frames_in_transit_and_disconnects_it(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     network = MemoryNetwork()
     async with connected(network, *NODES) as peers:
         network.set_faults(delay_s=(1.0, 1.0))
@@ -302,8 +299,10 @@ async def test_a_forgotten_peer_is_not_heard(autojump_clock: trio.testing.MockCl
 # -- calls -------------------------------------------------------------------------------------------------------------
 
 
-async def test_faults_count_a_caller_by_its_node_id(autojump_clock: trio.testing.MockClock) -> None:
-    """A partition applies to a call by the node id of its hello: new calls fail, and open ones break on both sides."""
+async def test_a_partition_applies_to_a_call_by_the_node_id_in_its_hello(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    """New calls fail, and open calls break on both sides."""
     network = MemoryNetwork()
     async with connected(network, "a", "b") as peers:
         caller, broken = MemoryTransport(network), trio.Event()
@@ -347,8 +346,8 @@ async def test_a_call_over_a_slow_link_takes_a_round_trip_or_times_out(autojump_
         assert [CALLER] == peers["a"].receiver.strangers
 
 
-async def test_callers_at_once_are_bounded(autojump_clock: trio.testing.MockClock) -> None:
-    """Of many concurrent calls, exactly STRANGERS_MAX are served. The others are rejected with the reason."""
+async def test_concurrent_calls_from_non_members_are_limited(autojump_clock: trio.testing.MockClock) -> None:
+    """Exactly NON_MEMBER_CALLS_MAX calls are served. The rest are rejected with a reason."""
     network = MemoryNetwork()
     async with connected(network, "a") as peers:
         channels, refusals = list[Channel](), list[str]()
@@ -368,8 +367,9 @@ async def test_callers_at_once_are_bounded(autojump_clock: trio.testing.MockCloc
         assert NON_MEMBER_CALLS_MAX == len(peers["a"].receiver.strangers)
 
 
-async def test_a_bug_in_serving_a_stranger_ends_run(autojump_clock: trio.testing.MockClock) -> None:
-    """An exception of the receiver while it serves a stranger ends ``run`` of its transport."""
+async def test_an_exception_while_serving_a_non_member_propagates_from_run(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     network = MemoryNetwork()
 
     async def fail(hello: Hello, channel: Channel) -> None:
@@ -382,10 +382,8 @@ async def test_a_bug_in_serving_a_stranger_ends_run(autojump_clock: trio.testing
             await trio.sleep_forever()
 
 
-async def test_peers_of_another_event_loop_are_refused() -> None:
-    """A transport in another event loop raises WrongThreadError, and the connected ones go on. Later it can use the
-    network.
-    """
+async def test_a_transport_in_another_event_loop_raises_wrong_thread_error() -> None:
+    """The connected transports keep working. Once they stop, another event loop can use the network."""
     network = MemoryNetwork()
 
     async def join() -> None:

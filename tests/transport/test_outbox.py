@@ -12,8 +12,8 @@ FRAME = bytes(100)
 COST = len(FRAME) + FRAME_OVERHEAD_BYTES
 
 
-async def test_takes_all_that_is_queued_at_once() -> None:
-    """Many small frames are returned together, for one system call."""
+async def test_take_returns_all_queued_frames_in_one_batch() -> None:
+    """Many small frames then need only one system call."""
     outbox = Outbox(10_000)
     frames = [b"", b"a", b"bc"]
     assert all(outbox.put(frame) for frame in frames)
@@ -34,7 +34,7 @@ async def test_a_batch_is_bounded() -> None:
 
 
 async def test_a_taken_batch_counts_towards_the_limit() -> None:
-    """A batch counts until the reader calls again. So the memory is bounded if the other side reads nothing."""
+    """It counts until the next call to ``take``, so memory stays bounded if the remote peer reads nothing."""
     outbox = Outbox(3 * COST)
     assert [True, True, True, False] == [outbox.put(FRAME) for _ in range(4)]
     await outbox.take(encode_frames)
@@ -46,14 +46,12 @@ async def test_a_taken_batch_counts_towards_the_limit() -> None:
     assert outbox.put(FRAME)
 
 
-def test_an_empty_outbox_takes_any_frame() -> None:
-    """An empty outbox accepts a frame of any size."""
+def test_an_empty_outbox_accepts_a_frame_of_any_size() -> None:
     outbox = Outbox(10)
     assert [True, False] == [outbox.put(FRAME), outbox.put(b"")]
 
 
 async def test_take_waits_for_a_frame() -> None:
-    """``take`` waits until a frame is queued."""
     outbox, taken = Outbox(1000), []
 
     async def write() -> None:
@@ -66,8 +64,7 @@ async def test_take_waits_for_a_frame() -> None:
     assert [encode_frames([b"x"])] == taken
 
 
-async def test_cleared_between_wake_up_and_take() -> None:
-    """If the frames are cleared before the woken reader runs, it waits again."""
+async def test_take_keeps_waiting_if_the_outbox_is_cleared_before_it_resumes() -> None:
     outbox = Outbox(1000)
     taken: list[bytes] = []
 
@@ -85,8 +82,7 @@ async def test_cleared_between_wake_up_and_take() -> None:
     assert [encode_frames([b"here"])] == taken
 
 
-async def test_the_rest_of_a_frame_goes_first() -> None:
-    """The rest of a frame is returned before all others, because its first bytes were sent already."""
+async def test_the_remainder_of_a_partly_sent_frame_is_taken_first() -> None:
     outbox = Outbox(10_000)
     outbox.put_remainder(b"rest")
     assert not outbox.empty
@@ -99,8 +95,7 @@ async def test_the_rest_of_a_frame_goes_first() -> None:
     assert (0, True) == (outbox.queued_bytes, outbox.empty)
 
 
-async def test_the_rest_of_a_frame_wakes_the_reader() -> None:
-    """The rest of a frame wakes a reader that waits in ``take``."""
+async def test_the_remainder_of_a_partly_sent_frame_wakes_take() -> None:
     outbox = Outbox(10_000)
     taken: list[bytes] = []
 
@@ -114,8 +109,8 @@ async def test_the_rest_of_a_frame_wakes_the_reader() -> None:
     assert [b"rest"] == taken
 
 
-async def test_the_rest_of_a_frame_is_forgotten_with_its_connection() -> None:
-    """The rest of a frame is dropped with its connection, and counts as a lost frame."""
+async def test_clear_drops_the_remainder_of_a_partly_sent_frame() -> None:
+    """The remainder is useless on a new connection, and counts as one lost frame."""
     outbox = Outbox(10_000)
     outbox.put_remainder(b"rest")
     outbox.put(FRAME)

@@ -57,12 +57,12 @@ def test_the_codes_and_phrases_never_change():
 
 
 @pytest.mark.parametrize("text", [*CODES, *PHRASES.values()])
-def test_the_format_page_lists_them(text):
+def test_the_format_page_lists_every_code_and_phrase(text):
     page = (Path(__file__).parents[2] / "docs" / "format.md").read_text("utf-8")
     assert f"`{text}`" in page.split("### Phrases in refusals")[1].split("\n#")[0]
 
 
-def test_a_member_removed_for_silence_is_told_so():
+def test_a_member_removed_as_unresponsive_is_told_why():
     peer = admission()
     remove_for_silence(peer, "c")
     reason = peer.admit(hello("c"))
@@ -70,7 +70,7 @@ def test_a_member_removed_for_silence_is_told_so():
     assert "it was silent for too long" in reason
 
 
-def test_a_member_whose_removal_was_compacted_is_told_so():
+def test_a_member_whose_removal_was_compacted_is_told_that_the_cause_is_unknown():
     reason = admission().admit(hello("c"))
     assert reason.startswith("removed")
     assert "the cause is not known" in reason
@@ -142,14 +142,15 @@ WITHOUT_CODE = {
 
 @pytest.mark.parametrize("cause", WITHOUT_CODE)
 @pytest.mark.parametrize("prefix", ["", refusals.UNAUTHENTICATED, refusals.UNAUTHENTICATED + refusals.UNVERIFIED])
-def test_names_do_not_affect_a_refusal_without_a_code_from_any_release(cause, prefix):
+def test_node_ids_do_not_affect_how_a_refusal_without_a_code_is_classified(cause, prefix):
+    """The cases include the wording of every release."""
     for reason in (prefix + form.format(name) for form in WITHOUT_CODE[cause] for name in AWKWARD_NAMES):
         rejection = Rejection.parse(reason)
         assert (cause, None, False) == (rejection.cause, code_of(reason), rejection.has_tls_on_one_side), reason
 
 
 @pytest.mark.parametrize("code", Refused)
-def test_names_do_not_affect_a_refusal_with_a_code(code):
+def test_node_ids_do_not_affect_how_a_refusal_with_a_code_is_classified(code):
     cause = {Refused.CLUSTER: Cause.WRONG_CLUSTER, Refused.INCARNATION: Cause.WRONG_INCARNATION}.get(code, Cause.OTHER)
     for name in AWKWARD_NAMES:
         reason = f"{code}: {name!r} at {name}:7001 is refused"
@@ -163,7 +164,7 @@ def test_a_quoted_name_cannot_hide_a_code_by_imitating_a_whole_refusal():
 
 
 @pytest.mark.parametrize(("purpose", "version"), [(FRAMES, 1), (FRAMES, 99), ("gossip", 1)])
-def test_names_do_not_affect_the_refusals_of_the_current_handshake(purpose, version):
+def test_node_ids_do_not_affect_how_current_handshake_refusals_are_classified(purpose, version):
     for name in AWKWARD_NAMES:
         dialer = dataclasses.replace(hello(name), protocol_min=version, protocol_max=version)
         responder = Responder(hello(name), lambda *_: None)

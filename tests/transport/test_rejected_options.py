@@ -1,4 +1,4 @@
-"""A socket option that the system rejects costs neither the connection nor the other options."""
+"""A socket option that the OS rejects affects neither the connection nor the other options."""
 
 from __future__ import annotations
 

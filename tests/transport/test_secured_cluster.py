@@ -99,7 +99,7 @@ async def test_an_authenticated_cluster_replicates_and_grows(kind: str) -> None:
 async def test_a_joiner_with_wrong_credentials_gets_authentication_error(
     kind: str, strangers: list[dict[str, Any]]
 ) -> None:
-    """A process with the wrong credentials cannot join, and gets AuthenticationError at once. The cluster goes on."""
+    """The cluster keeps working, and its membership is unchanged."""
     async with three(kind) as peers:
         await peers[0].store.put("key", 1)
         for given in strangers:
@@ -126,8 +126,8 @@ async def test_a_joiner_tries_every_join_address() -> None:
 
 
 @pytest.mark.slow
-async def test_a_member_with_the_wrong_secret_is_named() -> None:
-    """A member with the wrong secret is left out. The others go on, and the doctors of both sides name it."""
+async def test_doctor_reports_a_member_with_the_wrong_secret() -> None:
+    """The member receives no data, the others keep working, and both sides report the mismatch."""
     members = dict(zip("abc", free_addresses(3), strict=True))
     with trio.fail_after(30):
         async with contextlib.AsyncExitStack() as stack:
@@ -145,9 +145,9 @@ async def test_a_member_with_the_wrong_secret_is_named() -> None:
 
 
 @pytest.mark.slow
-async def test_the_authority_can_be_replaced_without_downtime(tmp_path: Path) -> None:
-    """The steps of docs/security.md: trust both authorities, use new certificates, trust only the new one. Puts always
-    work.
+async def test_the_ca_can_be_replaced_without_downtime(tmp_path: Path) -> None:
+    """This follows docs/security.md: trust both CAs, switch to new certificates, then trust only the new CA. Puts
+    succeed at every step.
     """
     members = dict(zip("abc", free_addresses(3), strict=True))
     pairs = {node_id: contexts(node_id) for node_id in members}

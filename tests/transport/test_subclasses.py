@@ -1,4 +1,4 @@
-"""Each peer of a host runs its own copy of a TcpTransport, which keeps the class."""
+"""Each peer on a host runs its own copy of the TcpTransport, and the copy keeps its subclass."""
 
 import copy
 

@@ -108,8 +108,8 @@ async def wait_closed(stream: trio.SocketStream) -> bytes:
     ],
     ids=["http", "ones", "too long", "empty", "empty map", "deep"],
 )
-async def test_garbage_is_hung_up_on(said: bytes) -> None:
-    """Bytes of another protocol end their connection without an answer, and peers are still served."""
+async def test_garbage_closes_the_connection_without_a_response(said: bytes) -> None:
+    """Real peers are still served afterwards."""
     async with serving() as (_, receiver, address):
         async with await dial(address) as stream:
             with contextlib.suppress(trio.BrokenResourceError):
@@ -121,14 +121,13 @@ async def test_garbage_is_hung_up_on(said: bytes) -> None:
 
 
 async def test_a_tls_dialer_gets_an_alert_from_a_plain_listener() -> None:
-    """A dialer that uses TLS gets an alert if this side does not."""
     async with serving() as (_, _, address), await dial(address) as stream:
         await stream.send_all(b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03")
         assert b"\x15\x03\x01\x00\x02\x02\x46" == await wait_closed(stream)
 
 
 async def test_a_handshake_may_arrive_byte_by_byte() -> None:
-    """The handshake may arrive byte by byte, and the first frames in the same packet as the proof."""
+    """The first frames may also arrive in the same packet as the proof."""
     async with serving() as (_, receiver, address), await dial(address) as stream:
         handshake = Initiator(STRANGER, FRAMES, lambda hello: None)
         for byte in handshake.start():
@@ -139,7 +138,7 @@ async def test_a_handshake_may_arrive_byte_by_byte() -> None:
 
 
 async def test_a_peer_without_a_common_version_is_refused() -> None:
-    """A peer without a common version is refused, with both ranges in the sentence."""
+    """The reason includes both version ranges."""
     async with serving() as (_, receiver, address), await dial(address) as stream:
         future = dataclasses.replace(STRANGER, protocol_min=8, protocol_max=9)
         with pytest.raises(RefusedError, match=r"1 to 1.*8 to 9"):
@@ -159,7 +158,7 @@ async def test_a_handshake_that_never_ends_times_out(mock_clock: MockClock, said
 
 
 async def test_silent_connections_do_not_keep_peers_out() -> None:
-    """If too many handshakes are unfinished, each new one closes the oldest, so a peer can still connect."""
+    """At the limit of pending handshakes, each new connection closes the oldest, so a peer can still connect."""
     async with serving(PATIENT) as (_, receiver, address), contextlib.AsyncExitStack() as stack:
         silent = [await stack.enter_async_context(await dial(address)) for _ in range(HANDSHAKES_MAX + 5)]
         for oldest in silent[:5]:
@@ -172,7 +171,6 @@ async def test_silent_connections_do_not_keep_peers_out() -> None:
 
 
 async def test_admitted_connections_do_not_count_as_handshakes() -> None:
-    """The limit for handshakes does not count admitted connections."""
     async with serving(PATIENT) as (_, _, address), await dial(address) as slow:
         for _ in range(HANDSHAKES_MAX + 1):
             async with await dial_admitted(address):
@@ -193,16 +191,16 @@ async def expect_open(*streams: trio.SocketStream) -> None:
 # -- admitted peers that violate the protocol --------------------------------------------------------------------------
 
 
-async def test_an_oversize_frame_ends_the_connection() -> None:
-    """The header of a frame over the limit ends the connection, before the frame arrives."""
+async def test_an_oversized_frame_closes_the_connection() -> None:
+    """The header alone is enough. The transport does not wait for the payload."""
     async with serving() as (_, receiver, address), await dial_admitted(address) as stream:
         await stream.send_all(encode_frames([b"good"]) + struct.pack(">I", SETTINGS.frame_bytes_max + 1))
         assert b"" == await wait_closed(stream)
         assert len(receiver.frames) <= 1
 
 
-async def test_a_newer_connection_takes_the_place_of_the_older() -> None:
-    """A new connection of a peer replaces its former one, which may be half-open."""
+async def test_a_new_connection_from_a_peer_replaces_its_old_one() -> None:
+    """The old connection may be half-open."""
     async with (
         serving() as (_, receiver, address),
         await dial_admitted(address) as older,
@@ -213,8 +211,8 @@ async def test_a_newer_connection_takes_the_place_of_the_older() -> None:
         assert [b"newer"] == await receiver.wait_frames(1)
 
 
-async def test_unexpected_data_from_a_responder_ends_the_connection() -> None:
-    """If the responder sends data on a ``frames`` connection, the connection ends, and the peer is dialed again."""
+async def test_unexpected_data_from_a_responder_causes_a_reconnect() -> None:
+    """A responder must send nothing on a ``frames`` connection after the handshake."""
     async with serving() as (transport, receiver, _), raw_peer() as (address, listener):
         transport.set_peer("b", address)
         async with await accept_admitted(listener, "b") as stream:
@@ -224,8 +222,7 @@ async def test_unexpected_data_from_a_responder_ends_the_connection() -> None:
             await receiver.wait_event("connected", "b", times=2)
 
 
-async def test_a_peer_that_hangs_up_is_noticed_at_once() -> None:
-    """The end of an idle connection is noticed at once, without sending."""
+async def test_a_closed_idle_connection_is_detected_without_sending() -> None:
     async with serving() as (transport, receiver, _), raw_peer() as (address, listener):
         transport.set_peer("b", address)
         async with await accept_admitted(listener, "b"):
@@ -293,7 +290,6 @@ async def test_a_responder_that_never_answers_times_out() -> None:
 
 
 async def test_a_closed_port_is_reported_with_the_system_error() -> None:
-    """If no process listens on a port, the error has the reason of the system."""
     async with serving() as (transport, _, _):
         async with raw_peer() as (address, _):
             pass
@@ -320,10 +316,8 @@ async def test_sending_an_oversized_frame_is_an_internal_error() -> None:
 # -- listening ---------------------------------------------------------------------------------------------------------
 
 
-async def test_a_name_is_listened_on_at_all_its_addresses() -> None:
-    """A host name with several addresses gets the same free port on all of them, and the bound address keeps
-    the name.
-    """
+async def test_listening_on_a_host_name_binds_all_its_addresses() -> None:
+    """They all get the same free port, and the reported address keeps the host name."""
     async with serving(listen="localhost:0") as (_, receiver, address):
         host, port = parse_address(address)
         assert "localhost" == host
@@ -338,8 +332,7 @@ async def test_a_name_is_listened_on_at_all_its_addresses() -> None:
 
 
 @pytest.mark.linux("reads TCP_KEEPIDLE and TCP_USER_TIMEOUT")
-async def test_sockets_are_tuned() -> None:
-    """The sockets have TCP_NODELAY and keep-alive, and end after the given time without an answer."""
+async def test_sockets_get_nodelay_keepalive_and_a_user_timeout() -> None:
     async with raw_peer() as (address, _), await dial(address) as stream:
         set_tcp_options(stream, 5.0)
         options = {
@@ -357,8 +350,8 @@ async def test_sockets_are_tuned() -> None:
 # -- channels ----------------------------------------------------------------------------------------------------------
 
 
-async def test_a_channel_that_ends_within_a_frame_is_broken() -> None:
-    """If the stream ends within a frame, the channel is broken, not closed."""
+async def test_eof_in_the_middle_of_a_frame_breaks_the_channel() -> None:
+    """It raises BrokenResourceError, whereas EOF between frames raises EndOfChannel."""
     async with serving() as (_, receiver, address):
         outcome: list[str] = []
         ended = trio.Event()
@@ -405,7 +398,7 @@ async def test_opening_a_channel_fails_if_the_transport_stops() -> None:
                 assert b"" == await wait_closed(of_the_channel)
 
 
-async def test_channels_of_a_peer_are_bounded() -> None:
+async def test_the_number_of_channels_per_peer_is_limited() -> None:
     """A peer can open CHANNELS_PER_PEER_MAX channels. Another one is refused until one of them is closed."""
     async with serving() as (_, _, address), contextlib.AsyncExitStack() as stack:
         streams = [
@@ -421,8 +414,7 @@ async def test_channels_of_a_peer_are_bounded() -> None:
             pass
 
 
-async def test_a_forgotten_peer_is_hung_up_on_at_once() -> None:
-    """When a peer is dropped, its unread frames are dropped, too."""
+async def test_dropping_a_peer_closes_its_connection_and_discards_unread_frames() -> None:
     async with serving() as (transport, receiver, address), await dial_admitted(address) as stream:
         await stream.send_all(encode_frames([b"before"]))
         assert [b"before"] == await receiver.wait_frames(1)
@@ -433,10 +425,7 @@ async def test_a_forgotten_peer_is_hung_up_on_at_once() -> None:
         assert [("stranger", b"before")] == receiver.frames
 
 
-async def test_a_forgotten_peer_waits_for_no_server() -> None:
-    """When a peer is dropped, its channel is closed at once, even if ``serve_channel`` does not use it at the
-    moment.
-    """
+async def test_dropping_a_peer_closes_its_channel_even_while_the_handler_is_busy() -> None:
     async with serving() as (transport, receiver, address):
         done, outcome = trio.Event(), list[str]()
 
@@ -462,8 +451,10 @@ async def test_a_forgotten_peer_waits_for_no_server() -> None:
 # -- calls -------------------------------------------------------------------------------------------------------------
 
 
-async def test_callers_at_once_are_bounded() -> None:
-    """Of many concurrent calls, exactly STRANGERS_MAX are served. The others are rejected with the reason."""
+async def test_concurrent_calls_from_non_members_are_limited() -> None:
+    """Exactly NON_MEMBER_CALLS_MAX calls are served, and the rest are rejected with a reason. Members can still
+    connect.
+    """
     async with serving() as (_, receiver, address):
         channels, refusals = list[Channel](), list[str]()
 
@@ -486,8 +477,7 @@ async def test_callers_at_once_are_bounded() -> None:
         assert [STRANGER] * NON_MEMBER_CALLS_MAX == receiver.strangers
 
 
-async def test_callers_take_no_room_from_members(monkeypatch: pytest.MonkeyPatch) -> None:
-    """CONNECTIONS_MAX counts only connections of members."""
+async def test_calls_do_not_count_towards_the_member_connection_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("replikv.transport.tcp.CONNECTIONS_MAX", 1)
     async with (
         serving() as (_, _, address),
@@ -499,8 +489,8 @@ async def test_callers_take_no_room_from_members(monkeypatch: pytest.MonkeyPatch
             await dial_admitted(address, CHANNEL)
 
 
-async def test_a_call_to_another_version_fails() -> None:
-    """A call without a common version raises OSError with the sentence of the responder."""
+async def test_a_call_without_a_common_protocol_version_fails() -> None:
+    """It raises OSError with the responder's reason."""
     async with serving() as (transport, receiver, address):
         future = dataclasses.replace(STRANGER, protocol_min=8, protocol_max=9)
         with pytest.raises(OSError, match=f"cannot connect to {address}: .*1 to 1.*8 to 9"):
@@ -540,8 +530,7 @@ async def test_a_call_to_another_kind_of_server_fails(said: bytes | None, words:
                 await TcpTransport().call(address, STRANGER, IMPATIENT)
 
 
-async def test_a_call_that_is_cancelled_leaves_nothing() -> None:
-    """A cancelled call closes its connection."""
+async def test_a_cancelled_call_closes_its_connection() -> None:
     with trio.fail_after(DEADLINE_S):
         async with raw_peer() as (address, listener), trio.open_nursery() as nursery:
             nursery.start_soon(TcpTransport().call, address, STRANGER, SETTINGS)
@@ -552,8 +541,7 @@ async def test_a_call_that_is_cancelled_leaves_nothing() -> None:
                     assert b"" == await wait_closed(stream)
 
 
-async def test_an_oversized_frame_ends_only_its_call() -> None:
-    """A frame over the limit ends the call, and no other connection."""
+async def test_an_oversized_frame_closes_its_call_but_does_not_stop_the_transport() -> None:
     async with serving() as (_, receiver, address):
         async with await dial_admitted(address, CALL) as stream:
             await stream.send_all(struct.pack(">I", SETTINGS.frame_bytes_max + 1))

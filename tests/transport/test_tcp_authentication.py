@@ -162,7 +162,6 @@ async def test_wrong_expired_and_missing_credentials_are_refused(name: str) -> N
     ids=["plain to TLS", "TLS to plain", "secret to TLS", "TLS to secret"],
 )
 async def test_tls_on_one_side_only_fails_with_a_reason(ours: dict[str, Any], theirs: dict[str, Any]) -> None:
-    """If only one side uses TLS, the connection fails, and the dialer gets an understandable reason."""
     async with serving("a", **ours) as (a, _, _), serving("b", **theirs) as (_, other, address):
         with pytest.raises(AuthenticationError, match=f"cannot connect to {address}: .*(uses TLS|rejected .* our TLS)"):
             await a.call(address, STRANGER, SETTINGS)
@@ -179,8 +178,7 @@ async def test_tls_on_one_side_only_fails_with_a_reason(ours: dict[str, Any], th
     ],
     ids=["secret", "TLS", "one context", "both"],
 )
-async def test_right_credentials_are_accepted(credentials: dict[str, Any]) -> None:
-    """Frames, a channel and a call work with the same credentials."""
+async def test_valid_credentials_are_accepted_for_frames_channels_and_calls(credentials: dict[str, Any]) -> None:
     async with serving("a", **credentials) as (a, receiver, _), serving("b", **credentials) as (_, other, address):
         a.set_peer("b", address)
         await receiver.wait_event("connected", "b")
@@ -223,7 +221,7 @@ async def test_a_certificate_is_valid_only_for_its_node_id() -> None:
     ("certificate", "node_id"), [("bb", "b"), ("b", "bb"), ("b", ""), ("*.b", "a.b"), ("b", "127.0.0.1")]
 )
 async def test_a_certificate_name_must_match_exactly(certificate: str, node_id: str) -> None:
-    """The name must be equal. A part of it, a wildcard or the IP address in the certificate is not enough."""
+    """A substring, a wildcard or the certificate's IP address does not match."""
     async with serving("a", tls=contexts("a"), tls_names=True) as (_, receiver, address):
         async with Connection(await trio.open_tcp_stream(*parse_address(address))) as connection:
             await connection.start_tls(TlsContexts(contexts(certificate), names=False).dial("127.0.0.1"))
@@ -245,15 +243,13 @@ async def test_a_certificate_without_a_name_is_refused() -> None:
 
 @pytest.mark.parametrize("host", ["", ".b"])
 def test_a_host_name_that_tls_rejects_fails_the_dial(host: str) -> None:
-    """A host name that TLS does not accept is a failed dial, not another exception."""
+    """It raises UnauthenticatedError like any other failed dial, rather than an unexpected exception."""
     with pytest.raises(UnauthenticatedError, match="no certificate can match the name"):
         TlsContexts(contexts(), names=False).dial(host)
 
 
 async def test_a_responder_with_the_certificate_of_another_node_is_refused() -> None:
-    """The certificate of a responder is checked before ``admit`` is called. Without the right one, its refusals have no
-    effect.
-    """
+    """The certificate is checked before ``admit`` is called."""
     async with (
         serving("a", tls=contexts("a"), tls_names=True) as (a, receiver, _),
         serving("b", tls=contexts("x")) as (_, _, address),
@@ -264,8 +260,8 @@ async def test_a_responder_with_the_certificate_of_another_node_is_refused() -> 
         assert [] == receiver.hellos
 
 
-async def test_a_member_may_not_speak_for_another() -> None:
-    """A peer with the certificate of another member cannot report that we were removed."""
+async def test_a_refusal_sent_with_another_members_certificate_is_not_trusted() -> None:
+    """Otherwise any member could impersonate another and tell a peer that it was removed."""
     async with serving("a", tls=contexts("a"), tls_names=True) as (a, receiver, _), trio.open_nursery() as nursery:
         (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
 
@@ -333,8 +329,7 @@ def lax(side: int) -> tuple[ssl.SSLContext, ssl.SSLContext]:
         ({"secret": []}, "has 0 secrets"),
     ],
 )
-def test_credentials_that_protect_nothing_are_refused(arguments: dict[str, Any], words: str) -> None:
-    """Credentials that would not protect the cluster raise ConfigurationError when the transport is created."""
+def test_insecure_or_invalid_credentials_raise_configuration_error(arguments: dict[str, Any], words: str) -> None:
     with pytest.raises(ConfigurationError, match=words):
         TcpTransport(**arguments)
 
@@ -356,8 +351,8 @@ def test_credentials_that_protect_nothing_are_refused(arguments: dict[str, Any],
     ],
     ids=["http", "tls", "ones", "oversize", "deep", "refusal", "proof"],
 )
-async def test_garbage_before_authentication_ends_the_connection(said: bytes, credentials: dict[str, Any]) -> None:
-    """Bytes from a process without credentials end their connection, and peers are still served."""
+async def test_garbage_before_authentication_closes_the_connection(said: bytes, credentials: dict[str, Any]) -> None:
+    """Real peers are still served afterwards."""
     async with serving("a", **credentials) as (_, receiver, address), serving("b", **credentials) as (b, other, _):
         async with await trio.open_tcp_stream(*parse_address(address)) as stream:
             with contextlib.suppress(trio.BrokenResourceError):
@@ -396,8 +391,10 @@ async def test_a_tls_handshake_that_never_ends_times_out(mock_clock: MockClock, 
 
 
 @pytest.mark.parametrize("credentials", [{"secret": SECRET}, {"tls": contexts()}], ids=["secret", "TLS"])
-async def test_single_bytes_do_not_prolong_a_handshake(mock_clock: MockClock, credentials: dict[str, Any]) -> None:
-    """The whole handshake must end within ``connect_timeout_s``. Single bytes do not prolong it."""
+async def test_trickling_bytes_does_not_extend_the_handshake_timeout(
+    mock_clock: MockClock, credentials: dict[str, Any]
+) -> None:
+    """The whole handshake must finish within ``connect_timeout_s``."""
     async with (
         serving("a", IMPATIENT, **credentials) as (_, _, address),
         await trio.open_tcp_stream(*parse_address(address)) as stream,
@@ -428,8 +425,8 @@ async def test_a_responder_that_never_answers_times_out(credentials: dict[str, A
 
 
 @pytest.mark.parametrize("credentials", [{"secret": SECRET}, {"tls": contexts()}], ids=["secret", "TLS"])
-async def test_the_unauthenticated_are_bounded(credentials: dict[str, Any]) -> None:
-    """If too many connections are not authenticated, the oldest is closed, so a peer can still connect."""
+async def test_unauthenticated_connections_are_limited(credentials: dict[str, Any]) -> None:
+    """At the limit the oldest one is closed, so a peer can still connect."""
     async with (
         serving("a", **credentials) as (_, _, address),
         serving("b", **credentials) as (b, other, _),
@@ -457,10 +454,8 @@ def twice(data: bytes) -> bytes:
 
 @pytest.mark.parametrize("credentials", [{"secret": SECRET}, {"tls": contexts()}], ids=["secret", "TLS"])
 @pytest.mark.parametrize("change", [flip, twice], ids=["flipped", "repeated"])
-async def test_tampered_frames_end_the_connection(change: Any, credentials: dict[str, Any]) -> None:
-    """A frame that was changed or repeated in transit is not received. The connection ends, and the peer dials
-    again.
-    """
+async def test_tampered_frames_close_the_connection(change: Any, credentials: dict[str, Any]) -> None:
+    """A frame that was modified or replayed in transit is not delivered, and the sender reconnects."""
     async with (
         serving("a", **credentials) as (a, receiver, _),
         serving("b", **credentials) as (_, other, address),
@@ -502,8 +497,8 @@ async def dialed_by_hand(
 
 @pytest.mark.parametrize("tls", [False, True], ids=["secret", "both"])
 @pytest.mark.parametrize("purpose", [FRAMES, CHANNEL, CALL])
-async def test_every_kind_of_connection_is_sealed(purpose: str, tls: bool) -> None:
-    """Every kind of connection has seals, with and without TLS. None accepts a changed or repeated frame."""
+async def test_every_kind_of_connection_authenticates_its_frames(purpose: str, tls: bool) -> None:
+    """Modified and replayed frames are rejected, both with and without TLS."""
     credentials: dict[str, Any] = {"secret": SECRET} | ({"tls": contexts("a")} if tls else {})
     async with serving("a", **credentials) as (_, receiver, address):
         hear, heard = trio.open_memory_channel[bytes](10)
@@ -527,7 +522,7 @@ async def test_every_kind_of_connection_is_sealed(purpose: str, tls: bool) -> No
 
 
 async def test_a_truncated_channel_differs_from_a_closed_one() -> None:
-    """With TLS, an attacker cannot end a channel so that it looks complete."""
+    """With TLS, an attacker cannot make a truncated channel look complete."""
     async with (
         serving("a", tls=contexts()) as (a, _, _),
         serving("b", tls=contexts()) as (_, other, address),
@@ -598,8 +593,8 @@ async def vanish(stream: trio.SocketStream) -> None:
 
 @pytest.mark.linux("closes sockets silently with TCP_REPAIR")
 @pytest.mark.usefixtures("may_vanish")
-async def test_54_dead_connection_kept() -> None:
-    """The probes of the kernel end a silent connection to a machine that vanished, and its memory is freed."""
+async def test_54_keepalive_closes_connections_to_a_vanished_host() -> None:
+    """The kernel's keepalive probes detect the dead connections, and the transport releases them."""
     settings = dataclasses.replace(SETTINGS, connect_timeout_s=1.0)
     async with serving("a", settings, secret=SECRET) as (a, _, address):
         began = trio.current_time()
@@ -618,7 +613,9 @@ async def test_54_dead_connection_kept() -> None:
 
 
 async def test_54_a_dead_connection_is_not_used_again() -> None:
-    """A peer that comes back dials again, and its frames arrive, although the dead connection is still open."""
+    """When a peer reconnects, its frames arrive even though its old connection is still open. The old connection is
+    then closed.
+    """
     async with serving("a", secret=SECRET) as (_, receiver, address), contextlib.AsyncExitStack() as stack:
         streams = []
         for number in range(3):

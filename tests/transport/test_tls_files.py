@@ -88,7 +88,7 @@ async def test_one_variable_alone_never_means_plain_tcp(monkeypatch, only):
             pass
 
 
-async def test_the_files_are_read_at_the_start_and_found_from_the_first_directory(tmp_path, monkeypatch):
+async def test_files_are_read_at_startup_relative_to_the_original_working_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     transport = TcpTransport(tls=TlsFiles("a.pem", "a.key", "a.ca"))
     Credentials(tmp_path, "a")
@@ -105,7 +105,7 @@ async def test_a_single_host_cluster_ignores_the_variables(tmp_path, monkeypatch
 
 
 @pytest.mark.parametrize("surround", [isolated, slow(contextlib.nullcontext)], ids=["isolated", "sandbox"])
-async def test_the_cluster_of_a_test_ignores_the_variables(monkeypatch, surround):
+async def test_an_isolated_or_sandboxed_cluster_ignores_the_tls_variables(monkeypatch, surround):
     monkeypatch.setenv("REPLIKV_TLS_CERT", "missing.pem")
     cluster = Cluster.from_env("a", members={"a": f"{HOST}:1", "b": f"{HOST}:2"})
     with surround(cluster):
@@ -114,13 +114,13 @@ async def test_the_cluster_of_a_test_ignores_the_variables(monkeypatch, surround
 
 
 @pytest.mark.parametrize("name", ["TLS", "TLS_DIR", "TLS_CERT_FILE", "TLS_CERTS", "TLS_CACERT", "TLS_KEYS", "TLS_NAME"])
-def test_a_similar_variable_belongs_to_the_application(tmp_path, monkeypatch, name):
+def test_variables_with_similar_names_do_not_enable_tls(tmp_path, monkeypatch, name):
     monkeypatch.setenv(f"REPLIKV_{name}", "value")
     assert None is Cluster.from_env(data_dir=tmp_path)._runner.config.tls_variables
 
 
 @pytest.mark.slow
-async def test_the_host_check_can_be_replaced_by_names(hosts):
+async def test_the_hostname_check_can_be_replaced_by_tls_names(hosts):
     for name, files in hosts.files.items():
         files.renew(names=[name])
     checking = [await hosts.start(name, workers=False) for name in "ab"]

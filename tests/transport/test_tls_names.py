@@ -61,7 +61,7 @@ async def test_a_certificate_covers_no_other_name(hosts):
 
 
 @pytest.mark.slow
-async def test_a_hosts_certificate_gets_no_vote_and_replaces_no_other_host(hosts):
+async def test_a_hosts_certificate_cannot_add_a_voter_or_replace_another_host(hosts):
     clusters = await hosts.start_all(NAMES, workers=False)
     await clusters["db.7"].shutdown()
     promotable = {"host": "db", "storage": "memory"}
@@ -75,8 +75,8 @@ async def test_a_hosts_certificate_gets_no_vote_and_replaces_no_other_host(hosts
 
 
 @pytest.mark.slow
-async def test_a_voters_directory_cannot_be_run_with_another_hosts_certificate(hosts):
-    """Even if it claims to be that host's worker."""
+async def test_a_voter_is_refused_if_it_presents_another_hosts_certificate(hosts):
+    """This holds even if it claims to be that host's worker."""
     clusters = await hosts.start_all(NAMES, workers=False)
     await clusters["db.7"].shutdown()
     impostor = hosts.create("db.7", NAMES | hosts.files["db"].variables, workers=False)

@@ -1,4 +1,6 @@
-"""Replacing the files renews a certificate, and one that has expired causes an outage but stops no process."""
+"""Replacing the TLS files renews a certificate. An expired certificate causes an outage, but stops no running
+process.
+"""
 
 import contextlib
 import dataclasses
@@ -30,7 +32,7 @@ async def until_presented(hosts, name, extra_name):
             await trio.sleep(0.05)
 
 
-async def test_the_warning_comes_from_every_host_and_ends_with_the_renewal(hosts):
+async def test_every_host_warns_of_an_expiring_certificate_until_it_is_renewed(hosts):
     hosts.files["a"].renew(days_left=5.1)
     clusters = await hosts.start_all()
     await until(lambda: all(finding(each, "certificate of a expires in 5 days") for each in clusters.values()))
@@ -50,7 +52,7 @@ async def test_the_warning_comes_from_every_host_and_ends_with_the_renewal(hosts
     ],
     ids=["mismatch", "missing"],
 )
-async def test_the_last_good_files_stay_in_use_even_for_a_takeover(hosts, spoil, cause):
+async def test_the_last_valid_files_stay_in_use_even_after_a_takeover(hosts, spoil, cause):
     first = (await hosts.start_all())["a"]
     second = await hosts.start("a")
     spoil(hosts.files["a"])
@@ -76,7 +78,7 @@ async def test_a_host_that_restarts_in_the_middle_of_a_renewal_waits_for_the_key
 
 
 @pytest.mark.slow
-async def test_the_authority_is_replaced_without_a_restart(hosts):
+async def test_the_ca_can_be_replaced_without_a_restart(hosts):
     clusters = await hosts.start_all()
     for files in hosts.files.values():
         files.trust(AUTHORITY, OTHER_AUTHORITY)

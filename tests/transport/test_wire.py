@@ -16,8 +16,7 @@ from replikv.transport.wire import FrameDecoder, ProtocolError, encode_frames
     frames=st.lists(st.binary(max_size=40), max_size=8),
     cuts=st.lists(st.integers(min_value=1, max_value=30), min_size=1, max_size=20),
 )
-def test_any_cut_gives_the_same_frames(frames: list[bytes], cuts: list[int]) -> None:
-    """The decoded frames do not depend on how the stream is split."""
+def test_decoded_frames_do_not_depend_on_how_the_stream_is_split(frames: list[bytes], cuts: list[int]) -> None:
     stream, decoder, decoded, turn = encode_frames(frames), FrameDecoder(40), [], 0
     while stream:
         size = cuts[turn % len(cuts)]
@@ -45,7 +44,7 @@ def test_any_bytes_give_frames_or_a_protocol_error(pieces: list[bytes]) -> None:
 )
 @pytest.mark.parametrize("header_in_two", [False, True])
 def test_a_frame_over_the_limit_is_refused_at_its_header(length: int, allowed: bool, header_in_two: bool) -> None:
-    """A frame of the length of the limit is accepted. A longer one is rejected when its header arrives."""
+    """A frame of exactly the limit is accepted."""
     decoder, header = FrameDecoder(100), struct.pack(">I", length)
     if header_in_two:
         assert [] == decoder.feed(header[:2])
@@ -57,8 +56,7 @@ def test_a_frame_over_the_limit_is_refused_at_its_header(length: int, allowed: b
             decoder.feed(header)
 
 
-def test_an_announced_frame_is_not_allocated() -> None:
-    """A header with a large length takes no memory before the bytes arrive."""
+def test_a_large_declared_length_allocates_no_memory_in_advance() -> None:
     limit = 64 * 1024 * 1024
     decoder = FrameDecoder(limit)
     tracemalloc.start()
@@ -70,8 +68,7 @@ def test_an_announced_frame_is_not_allocated() -> None:
 
 
 @pytest.mark.portable
-def test_single_byte_reads_cost_no_more_than_the_frame() -> None:
-    """The memory for a frame that arrives byte by byte is about its size."""
+def test_a_frame_received_byte_by_byte_uses_memory_proportional_to_its_size() -> None:
     frame = bytes(50_000)
     decoder, stream = FrameDecoder(len(frame)), encode_frames([frame])
     tracemalloc.start()

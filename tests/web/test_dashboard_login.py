@@ -1,4 +1,4 @@
-"""The dashboard behind an application's login: who gets in, and what they may do."""
+"""The dashboard behind an application's login: who has access, and what they may do."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Jobs and bound settings in the shell and on the page, and the private page."""
+"""Jobs and bound settings in the CLI and the dashboard, and the dashboard's private mode."""
 
 import json
 import queue
@@ -36,8 +36,8 @@ def runs(cluster):
     return runs
 
 
-def test_the_shell_shows_and_controls_jobs(runs, directory, capfd):
-    """The list has the next and the last run, with its place, duration and error."""
+def test_the_cli_shows_and_controls_jobs(runs, directory, capfd):
+    """The list shows the next run, and the last run with its node, duration and error."""
 
     def jobs(*words, code=0):
         assert code == main(["jobs", *words, "--data-dir", str(directory)])
@@ -56,8 +56,8 @@ def test_the_shell_shows_and_controls_jobs(runs, directory, capfd):
 
 
 @pytest.mark.slow
-def test_a_private_page_needs_its_token_for_reading(runs, directory):
-    """Without --write, the token changes nothing."""
+def test_a_private_dashboard_needs_its_token_for_reading(runs, directory):
+    """Without --write, the token does not allow changes."""
     with served(directory, "--private") as address:
         assert address.endswith(f"#token={TOKEN}")
         for path in ("/api/overview", "/api/keys", "/api/key?key=a", "/api/runs?name=rates"):
@@ -76,8 +76,10 @@ def press(browser, words):
 
 @pytest.mark.slow
 @pytest.mark.skipif(CHROMIUM is None, reason="there is no Chromium")
-def test_jobs_settings_and_locks_in_a_browser(cluster, runs, directory, tmp_path):
-    """The buttons of a job work, a secret is hidden, a wrong value is refused, and a lock is released."""
+def test_jobs_settings_and_locks_work_in_a_browser(cluster, runs, directory, tmp_path):
+    """A job's buttons work, a secret is hidden, an invalid value is rejected, and a released lock is not shown as
+    expired.
+    """
     cluster.bind("s/", Shop())
     cluster.store.update({"s/password": "hunter2", "s/discount": 5})
     with Lock(cluster.store, "report"):

@@ -1,4 +1,4 @@
-"""The status page in a browser."""
+"""The dashboard in a browser."""
 
 from __future__ import annotations
 
@@ -57,8 +57,10 @@ def fill(browser, selector, text):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("width", "dark"), [(360, True), (1400, False)])
-def test_hostile_keys_are_text(browser, cluster, address, width, dark):
-    """On a phone and on a wide screen, nothing of the map is read as HTML, and nothing scrolls sideways."""
+def test_hostile_keys_are_rendered_as_text(browser, cluster, address, width, dark):
+    """On both a phone and a wide screen, nothing in the map is interpreted as HTML, and nothing scrolls
+    horizontally.
+    """
     cluster.store.update(HOSTILE)  # they are among the newest changes, too
     with Lock(cluster.store, "<b id=injected>", owner="<script>"):
         browser.show(address, width, dark=dark)
@@ -80,8 +82,10 @@ def test_hostile_keys_are_text(browser, cluster, address, width, dark):
 
 
 @pytest.mark.slow
-def test_the_page_searches_keys_and_shows_their_history(browser, cluster, address):
-    """The server looks for keys. A key has its value and its earlier ones, and the page follows its changes."""
+def test_the_dashboard_searches_keys_and_shows_their_history(browser, cluster, address):
+    """The search runs on the server. A key's dialog shows its current and earlier values, and updates when the key
+    changes.
+    """
     browser.show(address, 1400)
     ready(browser)
     fill(browser, "#search", "RS/0777")
@@ -105,8 +109,8 @@ def test_the_page_searches_keys_and_shows_their_history(browser, cluster, addres
 
 
 @pytest.mark.slow
-def test_the_page_puts_and_deletes_keys(browser, cluster, address):
-    """With the token, the page puts and deletes keys. It does not overwrite what somebody else has put meanwhile."""
+def test_the_dashboard_puts_and_deletes_keys(browser, cluster, address):
+    """This needs the token. An edit does not overwrite a concurrent change."""
     browser.show(address, 1400)
     ready(browser)
     assert "token" not in browser.run("location.href")
@@ -135,8 +139,8 @@ def test_the_page_puts_and_deletes_keys(browser, cluster, address):
 
 
 @pytest.mark.slow
-def test_the_page_reports_an_absent_peer_and_reconnects(browser, tmp_path):
-    """The page may begin before the peer. It says that the peer is away, and shows it as soon as it is back."""
+def test_the_dashboard_reports_an_absent_peer_and_reconnects(browser, tmp_path):
+    """The dashboard may start before the peer, and shows it as soon as it is running."""
     with served(tmp_path / "a") as address:
         assert "#" not in address
         browser.show(address, 1400)

@@ -1,4 +1,4 @@
-"""The server of the status page: what it refuses, and how it starts."""
+"""The dashboard's server: which requests it rejects, and how it starts."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from replikv.cli import main
 from replikv.web import status_page
 
 
-def test_other_sites_are_refused(address):
-    """By the name of the host, which a site could let point here, and by the origin of the request."""
+def test_cross_site_requests_are_rejected(address):
+    """The Host header is checked to prevent DNS rebinding, and so is the request's origin."""
     host = address.split("/")[2]
     for status, headers in [
         (200, {}),
@@ -41,7 +41,7 @@ def test_other_sites_are_refused(address):
 
 
 def test_changes_need_the_token(cluster, address):
-    """In a header, and by POST."""
+    """The token must be sent in a header, and the request must be a POST."""
     cluster.store["kept"] = 1
     body = json.dumps({"key": "kept"})
     right = {"Authorization": f"Bearer {TOKEN}"}
@@ -71,8 +71,7 @@ def test_changes_need_the_token(cluster, address):
     ],
     ids=["text", "deep", "list", "names", "types", "nan", "value", "key", "surrogate", "null", "long"],
 )
-def test_broken_requests_change_nothing(cluster, address, path, body):
-    """They get a sentence, and change nothing."""
+def test_malformed_requests_get_an_error_message_and_change_nothing(cluster, address, path, body):
     revision = cluster.store.revision
     status, text = ask(address, "POST", f"/api/{path}", body, Authorization=f"Bearer {TOKEN}")
     assert status == 400
@@ -80,8 +79,8 @@ def test_broken_requests_change_nothing(cluster, address, path, body):
     assert revision == cluster.store.revision
 
 
-async def test_the_page_can_be_mounted_in_an_application(tmp_path):
-    """Below any path, for the hosts that the application names."""
+async def test_the_dashboard_can_be_mounted_in_an_application(tmp_path):
+    """It works under any path, for the hosts that the application lists."""
     sent = []
 
     async def receive():
@@ -103,8 +102,8 @@ async def test_the_page_can_be_mounted_in_an_application(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_command_explains_its_errors(capsys, monkeypatch):
-    """Without a directory, with a port that is not free, and without the extra."""
+def test_the_page_command_explains_its_errors(capsys, monkeypatch):
+    """Covers a missing data directory, a port in use, and a missing extra."""
     monkeypatch.delenv("REPLIKV_DATA_DIR", raising=False)
     assert main(["page"]) == 1
     assert "--data-dir DIR" in capsys.readouterr().err

@@ -161,7 +161,7 @@ def test_enter_can_still_be_repeated_to_type_blank_lines(browser, form):
 
 
 def test_a_key_opens_right_after_the_dialog_was_closed(browser, form):
-    """The browser reports the closing only later."""
+    """The browser fires the ``close`` event asynchronously."""
     form.open_key("obsolete")
     browser.run(
         "new Promise((closed) => { const dialog = document.querySelector('#key');"

@@ -172,8 +172,8 @@ def test_no_response_contains_a_credential(client, cluster):
     assert all(response.status_code == 200 and "hunter" not in response.text for response in responses)
 
 
-def test_an_edited_item_with_asterisks_is_refused(client, cluster):
-    """It is not known which of the list's credentials they stand for."""
+def test_an_edited_list_item_with_a_masked_credential_is_rejected(client, cluster):
+    """The server cannot tell which of the list's credentials the asterisks stand for."""
     servers = [{"host": "a", "password": "hunter0"}]
     cluster.bind("t/", create_model("Pool", servers=(list[dict], servers))())
     response = save(client, {"t/servers": {"json": rows(client)["servers"]["value"].replace('"a"', '"b"')}})

@@ -1,4 +1,4 @@
-"""A disk that went back in time: its peer heals by itself, and counts for no majority until then."""
+"""A peer whose disk was rolled back rejoins automatically, and does not count towards a quorum until it has."""
 
 from __future__ import annotations
 
@@ -36,10 +36,12 @@ async def led_by(peers: Peers, node_id: str) -> Cluster:
 
 
 @pytest.mark.parametrize(("voters", "compacted"), [("ab", False), ("ab", True), ("abc", False), ("abcd", True)])
-async def test_a_peer_with_an_old_disk_recovers_and_reports_it(
+async def test_a_peer_with_a_rolled_back_disk_recovers_and_logs_the_rollback(
     autojump_clock: trio.abc.Clock, tmp_path: Path, voters: str, compacted: bool
 ) -> None:
-    """It has all data and its vote again, also after a restart. A subscriber gets each change that was lost."""
+    """It regains its data and its vote, and a restart does not undo that. A subscriber receives every change that the
+    disk lost.
+    """
     async with running(voters, disks=tmp_path, trailing_entries=1) as peers:
         leader = await led_by(peers, "a")
         copy_disk(tmp_path, "b")
@@ -62,10 +64,10 @@ async def test_a_peer_with_an_old_disk_recovers_and_reports_it(
         assert identity == peer_of(peers["b"]).identity
 
 
-async def test_an_old_disk_heals_although_all_its_addresses_are_outdated(
+async def test_a_rolled_back_peer_recovers_even_if_every_address_it_knows_is_outdated(
     autojump_clock: trio.abc.Clock, tmp_path: Path
 ) -> None:
-    """The peer asks the members at the addresses from which they dial it."""
+    """The peer contacts the members at the addresses from which they dial it."""
     async with running(disks=tmp_path) as peers:
         await led_by(peers, "a")
         copy_disk(tmp_path, "b")
@@ -79,10 +81,10 @@ async def test_an_old_disk_heals_although_all_its_addresses_are_outdated(
         await peers.roles("abc")
 
 
-async def test_an_old_disk_counts_for_no_majority_even_after_a_restart(
+async def test_a_rolled_back_peer_does_not_count_towards_a_quorum_even_after_a_restart(
     autojump_clock: trio.abc.Clock, tmp_path: Path
 ) -> None:
-    """Only ``a`` has the put now. If ``b`` voted for ``c``, it would be lost."""
+    """After the rollback, only ``a`` has the acknowledged put. If ``b`` voted for ``c``, the put would be lost."""
     async with running(disks=tmp_path) as peers:
         await led_by(peers, "a")
         copy_disk(tmp_path, "b")
@@ -103,8 +105,10 @@ async def test_an_old_disk_counts_for_no_majority_even_after_a_restart(
         await peers.roles("abc")
 
 
-async def test_entries_that_were_replaced_are_never_applied(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
-    """The old log is longer than the leader's, with the uncommitted entries of a deposed leader."""
+async def test_overwritten_entries_on_a_rolled_back_disk_are_never_applied(
+    autojump_clock: trio.abc.Clock, tmp_path: Path
+) -> None:
+    """The rolled-back log is longer than the leader's, because it holds the uncommitted entries of a deposed leader."""
     async with running(disks=tmp_path) as peers:
         deposed = await led_by(peers, "b")
         await deposed.store.put("key", 0)
@@ -129,7 +133,7 @@ async def test_entries_that_were_replaced_are_never_applied(autojump_clock: trio
 async def test_a_peer_recovers_on_a_volume_that_was_mounted_late(
     autojump_clock: trio.abc.Clock, tmp_path: Path
 ) -> None:
-    """The peer has joined again with an empty directory, and then starts on its earlier one."""
+    """The peer rejoins with an empty directory, and then restarts on its original one."""
     async with running(disks=tmp_path) as peers:
         await led_by(peers, "a")
         await peers.shutdown("b")
@@ -140,8 +144,10 @@ async def test_a_peer_recovers_on_a_volume_that_was_mounted_late(
         await peers.roles("abc")
 
 
-async def test_a_permanent_learner_stays_one(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
-    """Also if its later starts have no arguments."""
+async def test_a_permanent_learner_stays_a_learner_after_a_disk_rollback(
+    autojump_clock: trio.abc.Clock, tmp_path: Path
+) -> None:
+    """This holds even if it restarts without any arguments."""
     async with running("a", disks=tmp_path) as peers:
         await peers.join("b", learner=True)
         copy_disk(tmp_path, "b")
@@ -152,8 +158,12 @@ async def test_a_permanent_learner_stays_one(autojump_clock: trio.abc.Clock, tmp
         await peers.roles("a", "b")
 
 
-async def test_a_crash_during_recovery_founds_no_cluster(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
-    """The old data is deleted, and the new has not arrived. The arguments are those of a single founder."""
+async def test_a_peer_that_crashes_while_rejoining_does_not_bootstrap_a_new_cluster(
+    autojump_clock: trio.abc.Clock, tmp_path: Path
+) -> None:
+    """The old data has been deleted, and the new data has not arrived. The peer restarts with the arguments of a sole
+    initial member.
+    """
     async with running("a", disks=tmp_path) as peers:
         await peers["a"].store.put("key", 1)
         await peers.shutdown("a")
@@ -166,10 +176,10 @@ async def test_a_crash_during_recovery_founds_no_cluster(autojump_clock: trio.ab
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 6))])
-async def test_disks_set_back_in_turn_lose_no_acknowledged_put(
+async def test_successive_disk_rollbacks_lose_no_acknowledged_put(
     autojump_clock: trio.abc.Clock, tmp_path: Path, seed: int
 ) -> None:
-    """Leaders and followers are set back, while frames are lost and late. No acknowledged put is lost."""
+    """Randomly chosen voters, leaders or followers, are rolled back while frames are dropped and delayed."""
     chance = random.Random(seed)
     voters = ("ab", "abc", "abcde")[seed % 3]
     acknowledged: list[str] = []
@@ -200,10 +210,12 @@ async def test_disks_set_back_in_turn_lose_no_acknowledged_put(
 
 
 @pytest.mark.parametrize("voters", ["ab", "abc"])
-async def test_a_late_volume_counts_again_if_no_majority_could_replace_it(
+async def test_a_late_mounted_volume_is_still_accepted_if_there_was_no_quorum_to_replace_it(
     autojump_clock: trio.abc.Clock, tmp_path: Path, voters: str
 ) -> None:
-    """The empty peer asks a leader that has just lost its majority. Its binding in the log would bar the volume."""
+    """The peer first starts empty, and asks to join through a leader that has just lost its quorum. If that leader
+    appended a binding for the empty directory, the original volume would be refused.
+    """
     async with running(voters, disks=tmp_path) as peers:
         await (await led_by(peers, "a")).store.put("key", 1)
         for node_id in reversed(voters[1:]):
@@ -214,10 +226,10 @@ async def test_a_late_volume_counts_again_if_no_majority_could_replace_it(
         assert 1 == await (await set_back(peers, tmp_path, "b")).store.get("key")
 
 
-async def test_a_request_of_the_empty_peer_does_not_replace_the_volume_that_has_returned(
+async def test_a_stale_join_request_does_not_replace_a_volume_that_has_returned(
     autojump_clock: trio.abc.Clock, tmp_path: Path
 ) -> None:
-    """The request waits at a new leader, and outlives its process."""
+    """The peer first starts empty. Its join request waits at a new leader, and outlives the process that sent it."""
     async with running(disks=tmp_path) as peers:
         await led_by(peers, "c")
         await peers.shutdown("b")
@@ -232,10 +244,12 @@ async def test_a_request_of_the_empty_peer_does_not_replace_the_volume_that_has_
 
 
 @pytest.mark.parametrize("own", [True, False])
-async def test_a_disk_from_the_founding_joins_only_its_own_cluster(
+async def test_a_disk_rolled_back_to_the_bootstrap_rejoins_only_its_own_cluster(
     autojump_clock: trio.abc.Clock, tmp_path: Path, own: bool
 ) -> None:
-    """It has no origin and no bindings. The other cluster has the same id, members and addresses."""
+    """Such a disk records no origin and no incarnation bindings. The other cluster has the same id, members and
+    addresses.
+    """
     disks = tmp_path / "own"
     async with running(disks=disks) as peers:
         copy_disk(disks, "c")

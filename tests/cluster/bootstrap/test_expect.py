@@ -1,4 +1,4 @@
-"""Processes with random names found one cluster, by ``expect=``."""
+"""Processes with random names use ``expect=`` to bootstrap exactly one cluster."""
 
 from __future__ import annotations
 
@@ -50,15 +50,14 @@ async def pods(nursery):
 
 
 @pytest.mark.parametrize("names", ["xyz", "gfedcba"])
-async def test_processes_that_start_together_found_one_cluster(pods, autojump_clock, names):
-    """Also if they are more than twice as many as expected."""
+async def test_processes_that_start_together_bootstrap_one_cluster(pods, autojump_clock, names):
+    """This holds even if there are more than twice as many as expected."""
     pods.start(names)
     await pods.cluster_id()
     assert [*range(1, len(names) + 1)] == [await one.store.increment("n") for one in pods.clusters.values()]
 
 
-async def test_too_few_founders_wait_and_report_it(pods, autojump_clock):
-    """The third completes the cluster."""
+async def test_the_bootstrap_waits_for_the_expected_number_of_processes_and_reports_it(pods, autojump_clock):
     pods.start("xy")
     await trio.sleep(20)
     assert "2 of the 3 expected processes are present" in pods.clusters["x"].doctor()[0]
@@ -68,8 +67,8 @@ async def test_too_few_founders_wait_and_report_it(pods, autojump_clock):
 
 @pytest.mark.portable
 @pytest.mark.parametrize("founded", [False, True])
-async def test_a_partition_delays_the_founding(pods, autojump_clock, founded):
-    """Each side has enough processes. One of them may have a cluster already."""
+async def test_a_partition_delays_the_bootstrap(pods, autojump_clock, founded):
+    """Each side has enough processes to bootstrap, and one side may already have a cluster."""
     pods.start("xyz")
     if founded:
         await pods.cluster_id()
@@ -81,7 +80,7 @@ async def test_a_partition_delays_the_founding(pods, autojump_clock, founded):
 
 
 async def test_a_rollout_keeps_the_data(pods, autojump_clock):
-    """Every pod is replaced by one with another name."""
+    """Every pod is replaced by one with a different name."""
     pods.start("xyz")
     before = await pods.cluster_id()
     await pods.clusters["x"].store.put("key", 1)
@@ -93,8 +92,8 @@ async def test_a_rollout_keeps_the_data(pods, autojump_clock):
     assert (before, 1) == (await pods.cluster_id(), await pods.clusters["c"].store.get("key"))
 
 
-async def test_pods_found_anew_when_the_last_member_has_ended(pods, autojump_clock):
-    """Until then they wait for its cluster, which has no majority."""
+async def test_new_pods_bootstrap_a_new_cluster_once_the_last_old_member_has_stopped(pods, autojump_clock):
+    """Until then, they wait to join that member's cluster, which has no quorum."""
     pods.start("xyz")
     before = await pods.cluster_id()
     for name in "xy":
@@ -112,15 +111,15 @@ async def test_pods_found_anew_when_the_last_member_has_ended(pods, autojump_clo
     "wrong",
     [{"expect": 0}, {"expect": "3"}, {"expect": True}, {"join": ()}, {"learner": True}, {"members": {"a": "a"}}],
 )
-def test_wrong_arguments_are_refused(wrong):
-    """The error names the argument."""
+def test_invalid_arguments_with_expect_are_refused(wrong):
+    """The error mentions ``expect``."""
     with pytest.raises(ConfigurationError, match="expect"):
         Cluster("a", **{"address": "a", "join": "shop", "expect": 3} | wrong)
 
 
 @pytest.mark.parametrize("workers", [False, slow(True)])
-async def test_the_variables_of_the_manifest_bootstrap_a_cluster(monkeypatch, tmp_path, workers):
-    """Over TCP, with addresses in place of the host name."""
+async def test_the_manifests_environment_variables_bootstrap_a_cluster(monkeypatch, tmp_path, workers):
+    """A list of addresses stands in for the host name. The case without workers runs over TCP."""
     yaml = pytest.importorskip("yaml")
     text = (Path(__file__).parents[3] / "examples/deploy/deployment.yaml").read_text("utf-8")
     deployment = next(part["spec"] for part in yaml.safe_load_all(text) if part["kind"] == "Deployment")
@@ -155,8 +154,8 @@ async def test_the_variables_of_the_manifest_bootstrap_a_cluster(monkeypatch, tm
 
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("seed", range(1, 5))
-def test_a_founding_under_faults_gives_one_cluster(seed):
-    """Twice as many pods as expected start late, crash and are cut off, and the name service lags."""
+def test_a_bootstrap_under_faults_creates_only_one_cluster(seed):
+    """Twice as many pods as expected start late, crash and are partitioned, while DNS responses are stale."""
     faults = {"late_starts": 0.3, "name_age_s": 2.0, "partitions": 0.5, "crashes": 0.5, "stalls": 0.3}
     report = run(
         Options(seed=seed, start="expect", spares=3, in_memory=seed % 2 == 1, clients=1, holders=0, chaos_s=4, **faults)
@@ -167,8 +166,10 @@ def test_a_founding_under_faults_gives_one_cluster(seed):
 
 @pytest.mark.portable
 @pytest.mark.parametrize("cut_off", [False, True])
-def test_older_answers_of_the_name_service_cause_no_second_founding(cut_off):
-    """All five have agreed. Then the last three get a list from before the start of the first two."""
+def test_stale_dns_responses_do_not_cause_a_second_bootstrap(cut_off):
+    """All five pods have agreed to bootstrap. The last three then get an address list from before the first two
+    started.
+    """
     simulation = Simulation(Options(seed=1, start="expect", spares=2, clients=0, holders=0, watchers=0))
     site = simulation.site
     hosts = sorted(site.hosts, key=lambda host: host.node_id)

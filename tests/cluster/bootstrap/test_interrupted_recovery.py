@@ -80,7 +80,9 @@ def test_the_survivor_does_not_rejoin_when_it_restarts_after_the_recovery():
 
 @pytest.mark.slow
 def test_a_storage_that_does_not_implement_reinstate_keeps_the_data(monkeypatch):
-    """A subclass that was written for 0.6.0 keeps its mark on disk, which costs one more recovery after a restart."""
+    """A subclass written for 0.6.0 leaves its disk marked as outdated, which costs one more recovery after a
+    restart.
+    """
     monkeypatch.setattr(CheckedStorage, "reinstate", Storage.reinstate)
     with about_to_recover(3) as (simulation, survivors):
         check_recovered(simulation, survivors)

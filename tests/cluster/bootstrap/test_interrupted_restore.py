@@ -19,7 +19,9 @@ async def interrupt_the_restore(pods, location):
 
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("has_backup", [True, False])
-async def test_the_others_take_over_once_it_returns_without_its_disk(autojump_clock, tmp_path, has_backup):
+async def test_the_others_take_over_the_restore_once_the_first_member_returns_without_its_disk(
+    autojump_clock, tmp_path, has_backup
+):
     (location := tmp_path / "backups").mkdir()
     async with deployment(tmp_path, ephemeral=False, workers=False, backup=location) as pods:
         if has_backup:
@@ -36,7 +38,7 @@ async def test_the_others_take_over_once_it_returns_without_its_disk(autojump_cl
         assert "abc" == pods.voters()
 
 
-async def test_members_that_have_data_never_take_over(autojump_clock, tmp_path):
+async def test_a_member_that_has_data_never_takes_over_the_restore(autojump_clock, tmp_path):
     async with deployment(tmp_path, ephemeral=False, workers=False, backup=tmp_path / "backups") as pods:
         await pods.begin()
         await pods.kill("ab")

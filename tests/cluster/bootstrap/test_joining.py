@@ -51,8 +51,10 @@ async def test_a_joined_peer_restarts_from_its_disk(autojump_clock: trio.abc.Clo
         await peers.converge()
 
 
-async def test_a_whole_cluster_grown_from_one_restarts(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
-    """Each peer restarts from its directory, and all know each other."""
+async def test_a_cluster_grown_from_one_member_survives_a_full_restart(
+    autojump_clock: trio.abc.Clock, tmp_path: Path
+) -> None:
+    """Each peer restarts with only its data directory."""
     async with running("a", disks=tmp_path) as peers:
         await peers.join("b")
         await peers.join("c", via="b")
@@ -99,8 +101,8 @@ async def test_a_joiner_is_recognized_after_a_crash(
 
 
 @pytest.mark.slow
-async def test_a_joiner_waits_for_a_member_that_is_cut_off(autojump_clock: trio.abc.Clock) -> None:
-    """It logs the reason once, and joins when the member has a leader again."""
+async def test_a_joiner_waits_while_the_member_that_it_contacts_is_partitioned(autojump_clock: trio.abc.Clock) -> None:
+    """It logs the reason, though not at every attempt, and joins once that member has a leader again."""
     async with running("abc") as peers, trio.open_nursery() as nursery:
         await peers["a"].store.put("k", 1)
         follower = id_of((await peers.followers())[0])
@@ -118,7 +120,7 @@ async def test_a_joiner_waits_for_a_member_that_is_cut_off(autojump_clock: trio.
 
 
 async def test_a_joiner_waits_until_a_member_answers(autojump_clock: trio.abc.Clock) -> None:
-    """Perhaps no member runs yet. The peer reports what it tries, and joins later."""
+    """No member is running yet. The joiner logs each address that it tries once, and joins when the members start."""
     async with running("abc", absent="abc") as peers, trio.open_nursery() as nursery:
         with structlog.testing.capture_logs() as logs:
             nursery.start_soon(lambda: peers.join("d", via="ab"))
@@ -135,7 +137,7 @@ async def test_a_joiner_waits_until_a_member_answers(autojump_clock: trio.abc.Cl
 
 
 async def test_a_quick_join_logs_no_warning(autojump_clock: trio.abc.Clock) -> None:
-    """A peer whose members start a little later does not warn, either."""
+    """The members start half a second after the joiner."""
     async with running("abc", absent="abc") as peers, trio.open_nursery() as nursery:
         with structlog.testing.capture_logs() as logs:
             nursery.start_soon(lambda: peers.join("d", via="ab"))
@@ -146,8 +148,9 @@ async def test_a_quick_join_logs_no_warning(autojump_clock: trio.abc.Clock) -> N
         assert [] == [line for line in logs if line["log_level"] == "warning"]
 
 
-async def test_a_joiner_may_be_cancelled(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
-    """Only its empty directory is left, which can be used for anything."""
+async def test_a_cancelled_join_leaves_a_reusable_data_directory(
+    autojump_clock: trio.abc.Clock, tmp_path: Path
+) -> None:
     async with running("a", disks=tmp_path) as peers:
         joining = peers.make_joining("d", via="x")
         with trio.move_on_after(30) as scope:
@@ -161,8 +164,7 @@ async def test_a_joiner_may_be_cancelled(autojump_clock: trio.abc.Clock, tmp_pat
         await peers.roles("ad")
 
 
-async def test_a_joiner_may_be_shut_down(autojump_clock: trio.abc.Clock) -> None:
-    """Another task can do that while it waits."""
+async def test_another_task_can_shut_down_a_waiting_joiner(autojump_clock: trio.abc.Clock) -> None:
     async with running("a") as peers, trio.open_nursery() as nursery:
         joining = peers.make_joining("d", via="x")
 
@@ -192,7 +194,7 @@ async def test_ten_peers_join_at_once(autojump_clock: trio.abc.Clock) -> None:
 
 
 async def test_a_join_survives_the_loss_of_the_leader(autojump_clock: trio.abc.Clock, monkeypatch: Any) -> None:
-    """The next leader adds the peer, or knows it already."""
+    """The next leader either adds the peer or finds that it is already a member."""
     async with running("abcde") as peers, trio.open_nursery() as nursery:
         leader = id_of(await peers.leader())
         peers.network.set_faults(delay_s=(0.05, 0.05))
@@ -210,7 +212,7 @@ async def test_a_join_survives_the_loss_of_the_leader(autojump_clock: trio.abc.C
 
 
 async def test_the_membership_records_zone_version_and_storage(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
-    """It has the zone, the version and the kind of storage of founding and joining members."""
+    """This covers both initial members and members that join later."""
     async with running("ab", settings=Settings(zone="east")) as peers:
         await peers.join("c", settings=Settings(zone="west"), learner=True)
         await peers.join("d")
@@ -232,7 +234,7 @@ async def test_the_membership_records_zone_version_and_storage(autojump_clock: t
 
 
 async def test_a_new_zone_is_recorded_after_a_restart(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
-    """If it has moved to another zone, votes are distributed accordingly."""
+    """Votes are distributed by zone, so the membership must follow a peer that moves."""
     async with running("abc", disks=tmp_path) as peers:
         await peers["a"].store.put("k", 1)
         await peers.shutdown("b")
@@ -272,7 +274,7 @@ async def test_a_joiner_with_a_taken_node_id_is_refused(autojump_clock: trio.abc
 @pytest.mark.slow
 @pytest.mark.parametrize("seconds", [0.0, 0.01, 0.1, 1.0])
 async def test_only_one_of_two_joiners_with_one_id_is_admitted(autojump_clock: trio.abc.Clock, seconds: float) -> None:
-    """If they come at about the same time, one becomes a member, and the other gets an error."""
+    """They join at about the same time. One becomes a member, and the other gets WrongClusterError."""
     async with running("abc") as peers:
         await peers["a"].store.put("k", 1)
         entered: list[str] = []
@@ -313,7 +315,7 @@ async def test_a_joiner_with_a_taken_address_is_refused(autojump_clock: trio.abc
 async def test_a_wiped_peer_joins_only_after_its_removal(
     autojump_clock: trio.abc.Clock, tmp_path: Path, by: str
 ) -> None:
-    """The peer cannot return under its old id. After the id was removed, it can join again."""
+    """A peer that has lost its disk is refused under its old id until that id has been removed."""
     async with running("abc", disks=tmp_path) as peers:
         await peers["a"].store.put("k", 1)
         await trio.sleep(5)
@@ -334,7 +336,7 @@ async def test_a_wiped_peer_joins_only_after_its_removal(
 
 
 async def test_a_wiped_peer_joins_after_its_id_is_added_again(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
-    """If the id was removed and added by name, the first peer with that id can join."""
+    """After ``remove_member`` and ``add_member``, the first peer that connects with that id can join."""
     async with running("abc", disks=tmp_path) as peers:
         await peers["a"].store.put("k", 1)
         await trio.sleep(5)
@@ -349,8 +351,8 @@ async def test_a_wiped_peer_joins_after_its_id_is_added_again(autojump_clock: tr
         await joined.store.put("k", 2)
 
 
-async def test_a_disk_of_another_cluster_is_refused(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
-    """With ``join=``, the peer gets an error from the cluster that it asks."""
+async def test_a_disk_from_another_cluster_is_refused(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
+    """The peer gets WrongClusterError from the cluster at its ``join=`` address."""
     async with running("abc", disks=tmp_path) as peers:
         await peers["a"].store.put("k", 1)
         async with peers.make("d", members={"d": "memory-d"}) as other:
@@ -367,8 +369,8 @@ async def test_a_disk_of_another_cluster_is_refused(autojump_clock: trio.abc.Clo
 # -- strangers ---------------------------------------------------------------------------------------------------------
 
 
-async def test_a_silent_caller_is_disconnected(autojump_clock: trio.abc.Clock) -> None:
-    """A silent caller occupies one of the limited places only for some time."""
+async def test_a_caller_that_sends_no_request_is_disconnected(autojump_clock: trio.abc.Clock) -> None:
+    """Otherwise it would occupy one of a limited number of connection slots forever."""
     async with running("abc") as peers:
         await peers.leader()
         transport = MemoryTransport(peers.network)
@@ -387,7 +389,7 @@ class ParticularTransport(MemoryTransport):
 
 
 async def test_an_invalid_address_in_the_log_stops_no_peer(autojump_clock: trio.abc.Clock) -> None:
-    """It is in the log of every peer, and no peer fails because of it, now or after a restart."""
+    """The address is replicated to every peer, and none of them may fail because of it."""
     network = MemoryNetwork()
     async with (
         Cluster("a", address="memory-a", transport=ParticularTransport(network)) as a,
@@ -412,8 +414,9 @@ async def test_an_invalid_address_in_the_log_stops_no_peer(autojump_clock: trio.
         encode_request(JoinRequest("x", "x1", "")),
     ],
 )
-async def test_garbage_from_a_stranger_changes_nothing(autojump_clock: trio.abc.Clock, request_frame: bytes) -> None:
-    """Its channel is closed, and nothing is changed."""
+async def test_a_malformed_request_from_a_non_member_closes_its_channel_and_changes_nothing(
+    autojump_clock: trio.abc.Clock, request_frame: bytes
+) -> None:
     async with running("abc") as peers:
         leader = await peers.leader()
         await leader.store.put("k", 1)
@@ -430,8 +433,8 @@ async def test_garbage_from_a_stranger_changes_nothing(autojump_clock: trio.abc.
         await leader.store.put("k", 2)
 
 
-async def test_a_joiner_says_how_long_it_waits_and_for_what(autojump_clock: trio.abc.Clock) -> None:
-    """The doctor explains why the peer has not started yet."""
+async def test_a_joiner_reports_how_long_it_has_waited_and_why(autojump_clock: trio.abc.Clock) -> None:
+    """``doctor()`` uses this diagnosis to explain why the peer has not started yet."""
     joiner = Joiner(MemoryTransport(), Settings(), node_id="d", address="m-d", listen="m-d", attributes={})
     assert joiner.diagnosis() == "joining for 0.0 s: no member has answered yet"
     with trio.move_on_after(5):
@@ -445,8 +448,7 @@ async def test_a_joiner_says_how_long_it_waits_and_for_what(autojump_clock: trio
 async def test_the_doctor_reports_another_cluster_at_a_members_address(
     autojump_clock: trio.abc.Clock, tmp_path: Path
 ) -> None:
-    """If a peer of another cluster answers at a member's address, the doctor reports it as the reason for the missing
-    leader."""
+    """This explains why there is no leader."""
     network = MemoryNetwork()
     async with Cluster("b", address="memory-b", transport=MemoryTransport(network)):
         members = {"a": "memory-a", "b": "memory-b"}

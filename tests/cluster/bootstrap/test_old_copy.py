@@ -1,4 +1,4 @@
-"""A copy of a disk that a second process uses."""
+"""A second process that runs on a clone of a member's data directory."""
 
 from __future__ import annotations
 
@@ -13,8 +13,10 @@ from replikv import WrongClusterError
 
 
 @pytest.mark.parametrize("together", [False, True])
-async def test_a_second_process_on_a_copy_ends(autojump_clock: trio.abc.Clock, tmp_path: Path, together: bool) -> None:
-    """It ends before it votes, also if both processes start at the same time. The original continues."""
+async def test_a_process_on_a_cloned_directory_stops_with_wrong_cluster_error(
+    autojump_clock: trio.abc.Clock, tmp_path: Path, together: bool
+) -> None:
+    """The original peer keeps running, and keeps its address in the membership."""
     async with running(disks=tmp_path) as peers:
         await peers["a"].store.put("key", 1)
         await peers.converge()
@@ -30,8 +32,10 @@ async def test_a_second_process_on_a_copy_ends(autojump_clock: trio.abc.Clock, t
         assert "memory-b" == peers["a"].status().members["b"].address
 
 
-async def test_a_peer_that_has_moved_is_no_copy(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
-    """No process answers at its former address, or another member does."""
+async def test_a_peer_that_has_moved_is_not_mistaken_for_a_clone(
+    autojump_clock: trio.abc.Clock, tmp_path: Path
+) -> None:
+    """Two peers swap addresses, so either nobody or a different member answers at each one's former address."""
     async with running(disks=tmp_path) as peers:
         await peers["a"].store.put("key", 1)
         for node_id in "bc":

@@ -22,7 +22,9 @@ async def assert_stays_leaderless(pods, *findings):
 
 @pytest.mark.slow
 async def test_the_survivor_of_three_pods_recovers_within_a_minute(autojump_clock, tmp_path):
-    """With the default settings. Numbers go on, leases end, watches see the gap, and every process reports it."""
+    """The test uses the default timeouts. Fencing tokens keep increasing, leases are revoked, watches raise
+    CompactedError, and every process reports the recovery.
+    """
     with capture_logs() as logs:
         async with deployment(tmp_path, settings=Settings(control_socket="")) as pods:
             await pods.begin()
@@ -67,7 +69,7 @@ async def test_a_callback_learns_of_the_keys_that_a_recovery_deletes(autojump_cl
 
 @pytest.mark.slow
 @pytest.mark.parametrize("newest", ["d", "e"])
-async def test_the_newest_survivor_wins(autojump_clock, tmp_path, newest):
+async def test_recovery_uses_the_survivor_with_the_newest_data(autojump_clock, tmp_path, newest):
     async with deployment(tmp_path) as pods:
         await pods.begin("abcde")
         await pods["a"].transfer_leadership("a")
@@ -94,7 +96,7 @@ async def test_new_pods_may_get_the_addresses_of_former_ones(autojump_clock, tmp
 
 
 @pytest.mark.slow
-async def test_a_holder_gives_up_a_long_lease_before_recovery_ends_it(autojump_clock, tmp_path):
+async def test_a_holder_gives_up_a_long_lease_before_recovery_revokes_it(autojump_clock, tmp_path):
     async with deployment(tmp_path) as pods:
         await pods.begin()
 
@@ -128,8 +130,8 @@ async def test_a_partition_never_triggers_recovery(autojump_clock, tmp_path, sid
 
 
 @pytest.mark.slow
-async def test_a_stale_list_does_not_trigger_recovery(autojump_clock, tmp_path):
-    """The only pod got two neighbors just before it was partitioned, and its name server has not heard of them."""
+async def test_a_stale_address_list_does_not_trigger_recovery(autojump_clock, tmp_path):
+    """Two pods joined the only pod just before it was partitioned, and its DNS server does not list them yet."""
     with capture_logs() as logs:
         async with deployment(tmp_path, expect=1) as pods:
             await pods.begin("a")
@@ -194,7 +196,7 @@ async def test_recovery_can_be_turned_off_and_the_data_saved(autojump_clock, tmp
 
 @pytest.mark.parametrize("durable", ["a", "c"])
 async def test_a_cluster_with_a_durable_member_never_recovers(autojump_clock, tmp_path, durable):
-    """Whether that member is lost or survives."""
+    """This holds whether the durable member is lost or survives."""
     async with deployment(tmp_path) as pods:
         pods.start(durable, ephemeral=False)
         await pods.begin("abc".replace(durable, ""))
@@ -218,7 +220,7 @@ async def test_recovery_happens_although_workers_keep_being_replaced(autojump_cl
 
 @pytest.mark.slow
 async def test_a_pod_that_was_waiting_to_rejoin_recovers(autojump_clock, tmp_path):
-    """It was removed for its silence, learned of that, and then all others were killed."""
+    """It was removed for being unreachable and learned of its removal, and then all the other pods were killed."""
     async with deployment(tmp_path, workers=False) as pods:
         pods.change_settings(memory_member_remove_after_s=5)
         await pods.begin()
@@ -234,7 +236,9 @@ async def test_a_pod_that_was_waiting_to_rejoin_recovers(autojump_clock, tmp_pat
 
 @pytest.mark.slow
 async def test_pods_that_were_wrongly_unlisted_rejoin_the_recovered_cluster(autojump_clock, tmp_path):
-    """Force-deleting running pods breaks the assumption, but when they return there is one cluster again."""
+    """Force-deleting running pods breaks the assumption that an unlisted pod is gone, but once they return there is
+    only one cluster again.
+    """
     async with deployment(tmp_path) as pods:
         await pods.begin()
         with pods.partitioned("ab", "c"):

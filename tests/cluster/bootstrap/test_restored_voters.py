@@ -143,7 +143,7 @@ STAGES = {
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("kind", ["hosts", "pods"])
 @pytest.mark.parametrize("stage", STAGES)
-def test_if_the_first_host_loses_its_disk_the_cluster_resumes_or_doctor_has_a_remedy(stage, kind):
+def test_if_the_first_host_loses_its_disk_the_cluster_resumes_or_doctor_gives_a_remedy(stage, kind):
     with restoring(**KINDS[kind]) as (cluster, hosts):
         first, second, third = hosts
         cluster.wait(lambda: node(third) and node(third).raft.term, step_s=0.0005)

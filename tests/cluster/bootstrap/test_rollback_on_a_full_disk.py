@@ -1,4 +1,4 @@
-"""A peer detects a disk rollback while its disk has no room for the record of it."""
+"""A peer detects a disk rollback while its disk is too full to record it."""
 
 from __future__ import annotations
 
@@ -42,7 +42,8 @@ def test_the_peer_keeps_running_and_rejoins_once_there_is_room(failing):
         assert "No space left" in host.doctor_findings()[0]
 
 
-def test_the_peer_stays_out_after_restarts_although_the_only_witness_is_gone():
+def test_the_peer_remembers_the_rollback_across_restarts_after_the_leader_is_gone():
+    """Only the leader had evidence of the rollback."""
     with rolled_back("pwrite") as (simulation, leader, host):
         simulation.advance(0.1)
         leader.cut_power()

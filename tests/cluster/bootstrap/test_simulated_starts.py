@@ -1,4 +1,4 @@
-"""Starts whose order matters, with simulated processes."""
+"""Startup scenarios that depend on the order of events, run with simulated processes."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from replikv.raft.membership import ChangeKind, MemberChange, MembershipChange
 from replikv.testing.simulator.network import between
 
 
-def test_founders_with_different_addresses_in_their_lists_agree():
-    """One member has moved before its first start, and the list of another still has the old address."""
+def test_initial_members_whose_lists_differ_in_an_address_bootstrap_one_cluster():
+    """One member moved before its first start, and another member's list still has the old address."""
     with machines() as (simulation, (first, second, third)):
         second.enable()
         third.move()
@@ -21,8 +21,8 @@ def test_founders_with_different_addresses_in_their_lists_agree():
 
 
 @pytest.mark.slow
-def test_members_in_memory_that_have_met_the_last_old_process_found_anew():
-    """They wait while it has the data, and not after its end."""
+def test_in_memory_members_bootstrap_again_once_the_last_old_process_is_gone():
+    """While that process is running, it has the data, so the restarted members wait to join it."""
     with machines(in_memory=True) as (simulation, hosts):
         for host in hosts:
             host.enable()
@@ -40,8 +40,8 @@ def test_members_in_memory_that_have_met_the_last_old_process_found_anew():
 
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("delay_s", [0.008, 0.01, 0.013])
-def test_a_member_in_memory_that_has_only_the_hellos_of_old_processes_founds_anew(delay_s):
-    """They end before their refusals arrive, and their successors have other incarnations."""
+def test_an_in_memory_member_bootstraps_again_after_hellos_from_processes_that_then_die(delay_s):
+    """The old processes die before their refusals arrive, and their successors have different incarnations."""
     with machines(in_memory=True) as (simulation, hosts):
         for host in hosts:
             host.enable()
@@ -58,8 +58,8 @@ def test_a_member_in_memory_that_has_only_the_hellos_of_old_processes_founds_ane
 
 
 @pytest.mark.portable
-def test_an_empty_peer_that_is_killed_while_it_joins_again_goes_on():
-    """The cluster has committed its next incarnation, and its directory still has the first."""
+def test_an_empty_peer_that_is_killed_while_rejoining_recovers():
+    """The cluster has committed the peer's next incarnation, but its directory still has the first one."""
     with machines(start="members") as (simulation, (first, second, third)):
         first.enable()
         second.enable()
@@ -75,8 +75,10 @@ def test_an_empty_peer_that_is_killed_while_it_joins_again_goes_on():
 
 
 @pytest.mark.portable
-def test_a_peer_that_is_killed_before_its_first_snapshot_raises_no_alarm():
-    """It returns empty, with its new incarnation. The leader does not expect the entries of the former one."""
+def test_a_peer_killed_before_its_first_snapshot_is_not_mistaken_for_a_disk_rollback():
+    """It restarts empty, with its new incarnation. The leader must not expect it to have the previous incarnation's
+    entries.
+    """
     with machines() as (simulation, hosts):
         for host in hosts:
             host.enable()
@@ -142,8 +144,10 @@ def test_a_learner_without_a_leader_is_not_ready_and_says_why():
 
 
 @pytest.mark.portable
-def test_a_removed_peer_that_joins_again_tells_the_others_of_its_removal():
-    """It alone knows that the change is committed. Until the other voter knows that, too, it cannot be elected."""
+def test_a_removed_peer_that_rejoins_tells_the_other_voter_of_its_removal():
+    """Only the removed leader knows that the change is committed. The other voter cannot be elected until it knows that
+    too.
+    """
     with machines(peers=2) as (simulation, hosts):
         for host in hosts:
             host.enable()

@@ -1,7 +1,7 @@
-"""One set of arguments for every start: it founds a cluster, restarts a peer, and lets a removed or emptied one join
-again.
+"""The same arguments work for every start: they bootstrap a cluster, restart a peer, or rejoin after a removal or a
+lost disk.
 
-Two clusters never take writes side by side where one of the listed members has the data.
+As long as one of the listed members has the data, two clusters never accept writes side by side.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ async def start_all(peers: Peers, node_ids: str = "abc") -> None:
 # -- the first start ---------------------------------------------------------------------------------------------------
 
 
-async def test_a_cluster_begins_at_once_when_all_are_there(autojump_clock) -> None:
-    """One peer campaigns as soon as the last one has come, without an election timeout."""
+async def test_a_cluster_bootstraps_immediately_once_all_members_are_running(autojump_clock) -> None:
+    """One peer campaigns as soon as the last one has started, without waiting for an election timeout."""
     async with running("abc") as peers:
         begun = trio.current_time()
         await peers["c"].store.put("k", 1)
@@ -49,8 +49,10 @@ async def test_a_cluster_begins_at_once_when_all_are_there(autojump_clock) -> No
 
 
 @pytest.mark.parametrize(("absent", "part"), [("c", 0.5), ("a", 1.0)])
-async def test_a_majority_begins_without_the_third_after_a_while(autojump_clock, absent, part) -> None:
-    """Until then, the third may have data, so nothing is written. A put that begins at once succeeds in time."""
+async def test_a_majority_bootstraps_without_the_third_member_after_a_delay(autojump_clock, absent, part) -> None:
+    """The third member might have data, so nothing is written during the delay. A put issued at startup still succeeds
+    within its timeout.
+    """
     async with running("abc", absent=absent) as peers:
         begun = trio.current_time()
         assert peers["b"].doctor() == []
@@ -66,8 +68,8 @@ async def test_a_majority_begins_without_the_third_after_a_while(autojump_clock,
 
 @pytest.mark.portable
 @pytest.mark.parametrize("first", ["a", "ab"])
-async def test_with_join_a_cluster_begins_with_all_only(autojump_clock, tmp_path, first) -> None:
-    """The doctor reports that. An operator who starts the members one by one sees it, too."""
+async def test_with_join_the_bootstrap_waits_for_every_listed_member(autojump_clock, tmp_path, first) -> None:
+    """``doctor()`` reports this, so an operator who starts the members one by one can see why they wait."""
     async with running("abc", absent="abc", disks=tmp_path) as peers:
         await start_all(peers, first)
         await trio.sleep(100)
@@ -81,7 +83,7 @@ async def test_with_join_a_cluster_begins_with_all_only(autojump_clock, tmp_path
 
 @pytest.mark.portable
 @pytest.mark.parametrize("joining", [True, False])
-async def test_a_wrong_list_may_be_mended_before_the_cluster_begins(autojump_clock, tmp_path, joining) -> None:
+async def test_a_mistyped_member_list_can_be_corrected_before_the_bootstrap(autojump_clock, tmp_path, joining) -> None:
     """The members are restarted one after the other, and the list may change several times."""
     async with running("abc", absent="abc", disks=tmp_path) as peers:
         right = {"members": peers.members, "join": list(peers.members.values()) if joining else ()}
@@ -100,8 +102,8 @@ async def test_a_wrong_list_may_be_mended_before_the_cluster_begins(autojump_clo
 
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("late", [0.0, 5.0])
-async def test_a_disk_may_be_lost_before_the_cluster_begins(autojump_clock, tmp_path, late) -> None:
-    """It had no data, so the other members continue without it."""
+async def test_losing_a_disk_before_the_bootstrap_does_not_block_it(autojump_clock, tmp_path, late) -> None:
+    """The disk held no data yet."""
     async with running("abc", absent="abc", disks=tmp_path) as peers:
         await start_all(peers, "ab")
         await trio.sleep(3)
@@ -115,8 +117,8 @@ async def test_a_disk_may_be_lost_before_the_cluster_begins(autojump_clock, tmp_
 
 
 @pytest.mark.slow
-async def test_a_founding_member_joins_a_leader_that_was_just_elected(autojump_clock) -> None:
-    """The log of that leader does not contain a change of the members yet."""
+async def test_an_initial_member_can_join_through_a_newly_elected_leader(autojump_clock) -> None:
+    """That leader's log does not contain a membership change yet."""
     async with running("abc", absent="b") as peers:
         while not (leaders := [node_id for node_id in "ac" if peers[node_id].is_leader]):  # noqa: ASYNC110  # no event
             await trio.sleep(0.001)
@@ -131,8 +133,8 @@ async def test_a_founding_member_joins_a_leader_that_was_just_elected(autojump_c
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("emptied", [True, False])
 @pytest.mark.parametrize("late", [0.0, 6.0, 60.0])
-async def test_removed_members_join_again(autojump_clock, tmp_path, emptied, late) -> None:
-    """They have their old arguments, and the member with the data may start last."""
+async def test_removed_members_rejoin_with_their_original_arguments(autojump_clock, tmp_path, emptied, late) -> None:
+    """They accept no writes until the only member with the data starts, which it does last."""
     async with running("abc", absent="abc", disks=tmp_path) as peers:
         await start_all(peers)
         await peers["a"].store.put("orders", 17)
@@ -158,8 +160,10 @@ async def test_removed_members_join_again(autojump_clock, tmp_path, emptied, lat
 
 
 @pytest.mark.parametrize("emptied", [True, False])
-async def test_members_that_join_again_cause_no_alarm(autojump_clock, tmp_path, emptied) -> None:
-    """The other members log no warning while two removed or emptied members join again by themselves."""
+async def test_rejoining_members_cause_no_unexpected_warnings(autojump_clock, tmp_path, emptied) -> None:
+    """Two members that were removed or lost their disks rejoin automatically. The only warning is "rejoining
+    cluster".
+    """
     async with running("abcde", absent="abcde", disks=tmp_path) as peers:
         await start_all(peers, "abcde")
         await peers["a"].store.put("k", 1)
@@ -178,7 +182,7 @@ async def test_members_that_join_again_cause_no_alarm(autojump_clock, tmp_path, 
 
 
 async def test_a_removed_member_gets_removed_error_once(autojump_clock, tmp_path) -> None:
-    """It was down when it was removed. Its first start ends with RemovedError, and the next one joins."""
+    """It was down when it was removed. Its next start raises RemovedError, and the one after that rejoins."""
     async with running("abc", disks=tmp_path) as peers:
         await peers["a"].store.put("k", 1)
         await peers.shutdown("c")
@@ -191,8 +195,10 @@ async def test_a_removed_member_gets_removed_error_once(autojump_clock, tmp_path
         assert 1 == peers["c"].store["k"]
 
 
-async def test_a_member_that_was_removed_while_it_was_down_joins_at_once(autojump_clock, tmp_path) -> None:
-    """With ``join=`` beside ``members=``, no start fails, although its disk has the data of the former member."""
+async def test_a_member_that_was_removed_while_down_rejoins_on_its_next_start(autojump_clock, tmp_path) -> None:
+    """With both ``join=`` and ``members=``, the start succeeds even though the disk still has the removed member's
+    data.
+    """
     async with running("abc", absent="abc", disks=tmp_path) as peers:
         await start_all(peers)
         await peers["a"].store.put("k", 1)
@@ -211,7 +217,7 @@ async def test_a_member_that_was_removed_while_it_was_down_joins_at_once(autojum
 @pytest.mark.slow
 @pytest.mark.parametrize("recovered_before", [False, True])
 async def test_the_doctor_reports_a_lost_majority_of_disks(autojump_clock, tmp_path, recovered_before) -> None:
-    """Members that have lost their disks report the answer of the last voter."""
+    """The members that lost their disks report the response from the last remaining voter."""
 
     async def lose_disks():
         await peers.roles("abc", within_s=60)
@@ -250,8 +256,10 @@ async def grow_from_one(peers) -> dict[str, object]:
 
 
 @pytest.mark.slow
-async def test_a_cluster_does_not_begin_without_a_name_service(autojump_clock, tmp_path, monkeypatch) -> None:
-    """The only listed member has lost its disk, and cannot resolve the addresses of members with data. So it waits."""
+async def test_a_cluster_does_not_bootstrap_while_name_resolution_fails(autojump_clock, tmp_path, monkeypatch) -> None:
+    """The only listed member has lost its disk. It cannot resolve the addresses of the members that have the data, so
+    it waits.
+    """
     async with running("a", absent="a", disks=tmp_path) as peers:
         arguments = await grow_from_one(peers)
         await peers.shutdown("a")
@@ -273,8 +281,8 @@ async def test_a_cluster_does_not_begin_without_a_name_service(autojump_clock, t
         await peers.roles("abc")
 
 
-async def test_a_lost_disk_is_replaced_where_the_start_allows_it(autojump_clock, tmp_path) -> None:
-    """Without ``join=``, each start ends with an error that explains what to do, and leaves nothing to clean up."""
+async def test_a_member_that_lost_its_disk_rejoins_automatically_only_with_join(autojump_clock, tmp_path) -> None:
+    """Without ``join=``, each start fails with an error that explains what to do, and leaves nothing to clean up."""
     async with running("abc", disks=tmp_path) as peers:
         await peers["a"].store.put("k", 1)
         await trio.sleep(2)
@@ -300,8 +308,8 @@ async def test_a_lost_disk_is_replaced_where_the_start_allows_it(autojump_clock,
 
 
 @pytest.mark.parametrize("order", ["abc", "bca"])
-async def test_one_member_grows_to_three_by_its_arguments(autojump_clock, tmp_path, order) -> None:
-    """New peers join the running member, whichever is started first, and do not found a cluster of their own."""
+async def test_a_single_member_grows_to_three_when_its_member_list_is_extended(autojump_clock, tmp_path, order) -> None:
+    """Whichever starts first, the new peers join the existing member instead of bootstrapping their own cluster."""
     async with running("a", disks=tmp_path) as peers:
         await peers["a"].store.put("k", 1)
         await peers.shutdown("a")
@@ -314,8 +322,10 @@ async def test_one_member_grows_to_three_by_its_arguments(autojump_clock, tmp_pa
 
 
 @pytest.mark.parametrize("removed", [True, False])
-async def test_first_members_without_data_find_those_that_came_later(autojump_clock, tmp_path, removed) -> None:
-    """All listed members have lost their disks. They do not found a second cluster."""
+async def test_initial_members_without_data_rejoin_the_members_that_joined_later(
+    autojump_clock, tmp_path, removed
+) -> None:
+    """The only listed member has lost its disk, and must not bootstrap a second cluster."""
     async with running("a", absent="a", disks=tmp_path) as peers:
         arguments = await grow_from_one(peers)
         if removed:
@@ -330,8 +340,8 @@ async def test_first_members_without_data_find_those_that_came_later(autojump_cl
 
 
 @pytest.mark.portable
-async def test_the_list_of_first_members_may_change(autojump_clock, tmp_path) -> None:
-    """Others have joined since, and the founding members are gone."""
+async def test_the_list_of_initial_members_can_change(autojump_clock, tmp_path) -> None:
+    """Other members have joined since the bootstrap, and the original member has been removed."""
     async with running("a", disks=tmp_path) as peers:
         await peers["a"].store.put("k", 1)
         for node_id in "bcd":
@@ -348,8 +358,8 @@ async def test_the_list_of_first_members_may_change(autojump_clock, tmp_path) ->
         assert 1 == peers["e"].store["k"]
 
 
-async def test_a_member_that_comes_later_has_the_same_arguments(autojump_clock, tmp_path) -> None:
-    """A peer that is not listed joins, also if it is started before the founding members."""
+async def test_an_unlisted_peer_joins_with_the_same_arguments_as_the_initial_members(autojump_clock, tmp_path) -> None:
+    """This works even if it starts before them."""
     async with running("abc", absent="abc", disks=tmp_path) as peers, trio.open_nursery() as nursery:
         arguments = everywhere(peers)
         nursery.start_soon(lambda: peers.start("d", address="memory-d", **arguments))
@@ -360,7 +370,7 @@ async def test_a_member_that_comes_later_has_the_same_arguments(autojump_clock, 
             Cluster("d", members=peers.members, address="memory-d")
 
 
-async def test_clusters_of_different_names_stay_apart(autojump_clock, tmp_path) -> None:
+async def test_clusters_with_different_names_stay_apart(autojump_clock, tmp_path) -> None:
     """A peer does not join another cluster at the given addresses."""
     async with running("ab", disks=tmp_path) as peers:
         await peers["a"].store.put("k", 1)
@@ -379,9 +389,10 @@ async def test_clusters_of_different_names_stay_apart(autojump_clock, tmp_path) 
 
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("seed", [*range(6), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(6, 12))])
-async def test_no_second_cluster_takes_writes(autojump_clock, tmp_path, seed) -> None:
-    """Peers with constant arguments are killed, emptied, removed and started at random. As long as a majority of the
-    disks is kept at each moment, no acknowledged write is lost."""
+async def test_random_failures_never_create_a_second_cluster_or_lose_a_write(autojump_clock, tmp_path, seed) -> None:
+    """Peers with fixed arguments are killed, wiped, removed and started at random. No acknowledged write is lost as
+    long as a majority of the disks is intact at every moment.
+    """
     chance = random.Random(seed)
     async with running("abc", absent="abc", disks=tmp_path, request_timeout_s=4.0) as peers:
         up: set[str] = set()

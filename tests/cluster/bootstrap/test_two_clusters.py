@@ -1,4 +1,4 @@
-"""Two clusters in one network: no data passes between them, whatever becomes of their addresses."""
+"""Two clusters on one network never exchange data, however their addresses are reassigned."""
 
 from __future__ import annotations
 
@@ -55,10 +55,12 @@ async def twins(disks: Path | None) -> AsyncIterator[tuple[Peers, Peers]]:
 
 @pytest.mark.portable
 @pytest.mark.parametrize("data", ["kept", "kept, without origins", "lost", "in memory", "in memory, without join"])
-async def test_a_member_gets_an_address_of_the_other_cluster(
+async def test_a_member_that_takes_over_another_clusters_address_rejoins_its_own_cluster(
     autojump_clock: trio.abc.Clock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, data: str
 ) -> None:
-    """The other cluster dials it there. It returns to its own, also without data, and in the middle of an upgrade."""
+    """The other cluster dials it at that address. This holds even if the member has no data, or in the middle of an
+    upgrade.
+    """
     if "without origins" in data:
         monkeypatch.setattr(Admission, "_first_origin", lambda _: "")
     async with twins(None if "memory" in data else tmp_path) as (production, staging):
@@ -96,8 +98,10 @@ async def test_an_empty_peer_waits_for_the_cluster_that_join_names(
 
 
 @pytest.mark.portable
-async def test_addresses_of_both_clusters_let_a_new_peer_wait(autojump_clock: trio.abc.Clock) -> None:
-    """It cannot know which one is meant, and says so. The two differ in their origins only."""
+async def test_a_new_peer_waits_if_its_join_addresses_belong_to_different_clusters(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    """It cannot know which cluster is meant, and says so. The two clusters differ only in their origins."""
     async with twins(None) as (production, staging), trio.open_nursery() as nursery:
         statuses = [cluster.status() for cluster in (*production.all, *staging.all)]
         assert 1 == len({status.cluster_id for status in statuses})
@@ -110,8 +114,9 @@ async def test_addresses_of_both_clusters_let_a_new_peer_wait(autojump_clock: tr
         nursery.cancel_scope.cancel()
 
 
-async def test_a_stranger_at_join_does_not_end_a_member(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
-    """The address by which it has once joined belongs to another cluster now."""
+async def test_a_member_keeps_running_if_its_join_address_now_belongs_to_another_cluster(
+    autojump_clock: trio.abc.Clock, tmp_path: Path
+) -> None:
     async with running("ab", disks=tmp_path) as peers:
         await (await peers.join("c")).wait_ready()
         await peers.shutdown("c")
@@ -122,8 +127,8 @@ async def test_a_stranger_at_join_does_not_end_a_member(autojump_clock: trio.abc
 
 
 @pytest.mark.parametrize("word", ["removed", "machine-missing", "wrong-incarnation"])
-async def test_the_refusal_of_a_stranger_ends_no_peer(autojump_clock: trio.abc.Clock, word: str) -> None:
-    """The same words of a member would."""
+async def test_a_refusal_from_a_non_member_does_not_stop_a_peer(autojump_clock: trio.abc.Clock, word: str) -> None:
+    """The same refusal from a member would stop it."""
     async with running() as peers:
         await peers["a"].store.put("key", 1)
         identities = [peer_of(cluster).identity for cluster in peers.all]
@@ -133,8 +138,9 @@ async def test_the_refusal_of_a_stranger_ends_no_peer(autojump_clock: trio.abc.C
         assert identities == [peer_of(cluster).identity for cluster in peers.all]
 
 
-async def test_the_origin_outlasts_the_founders(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
-    """And snapshots and restarts."""
+async def test_the_origin_survives_removal_of_the_initial_member_a_snapshot_and_a_restart(
+    autojump_clock: trio.abc.Clock, tmp_path: Path
+) -> None:
     async with running("a", disks=tmp_path) as peers:
         await (await peers.join("b")).wait_ready()
         origin = peers["a"].status().origin
@@ -147,8 +153,10 @@ async def test_the_origin_outlasts_the_founders(autojump_clock: trio.abc.Clock, 
 
 @pytest.mark.parametrize("theirs", ["production", ""])
 @pytest.mark.parametrize("via", ["a", "b"])
-async def test_another_name_is_refused(autojump_clock: trio.abc.Clock, theirs: str, via: str) -> None:
-    """The error has both names, also if the member that is asked has none itself."""
+async def test_a_joiner_with_a_different_cluster_name_is_refused(
+    autojump_clock: trio.abc.Clock, theirs: str, via: str
+) -> None:
+    """The error shows both names, even if the contacted member has no name in its own settings."""
     async with running("a", settings=Settings(cluster_name=theirs)) as peers:
         await peers.join("b", settings=Settings())
         with pytest.raises(WrongClusterError, match=f"cluster_name='staging'.*cluster_name='{theirs}'"):
@@ -156,8 +164,10 @@ async def test_another_name_is_refused(autojump_clock: trio.abc.Clock, theirs: s
         assert {"a", "b"} == set(peers["a"].status().members)
 
 
-async def test_the_name_outlasts_a_start_without_settings(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
-    """A peer with that name joins. One without a name does, too, with a warning."""
+async def test_the_cluster_name_survives_a_restart_without_the_setting(
+    autojump_clock: trio.abc.Clock, tmp_path: Path
+) -> None:
+    """A peer with that name can still join. A peer without a name can too, with a warning."""
     async with running("a", settings=PRODUCTION, disks=tmp_path) as peers:
         await trio.sleep(1)
         await peers.shutdown("a")
@@ -172,15 +182,15 @@ async def test_the_name_outlasts_a_start_without_settings(autojump_clock: trio.a
         assert ("b", True) == (warning["node"], "'production'" in warning["reason"])
 
 
-async def test_an_address_with_another_name_is_skipped(autojump_clock: trio.abc.Clock) -> None:
-    """Another address of ``join=`` leads to the right cluster."""
+async def test_a_join_address_whose_cluster_has_a_different_name_is_skipped(autojump_clock: trio.abc.Clock) -> None:
+    """The peer joins through the next address in ``join=``."""
     async with running("a", settings=PRODUCTION) as peers, peers.make("s", STAGING, members={"s": "memory-s"}):
         assert {"a", "b"} == set((await peers.join("b", via="sa")).status().members)
 
 
 @pytest.mark.portable
 async def test_restore_and_recover_give_new_origins(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
-    """Also if one backup is restored twice for the same members, which gives the same cluster id."""
+    """This holds even if one backup is restored twice for the same members, which gives the same cluster id."""
     origins = set()
     for name in ("first", "restored", "restored again"):
         async with running("ab", absent="" if name == "first" else "ab", disks=tmp_path / name) as peers:

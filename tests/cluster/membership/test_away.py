@@ -1,4 +1,4 @@
-"""A peer that was away while all others were replaced."""
+"""A peer that was down while all the other members were replaced."""
 
 from __future__ import annotations
 
@@ -17,8 +17,9 @@ from replikv import Settings
 async def test_a_returning_peer_finds_a_cluster_of_only_new_members(
     autojump_clock: trio.abc.Clock, tmp_path: Path, snapshots: bool, durable: bool
 ) -> None:
-    """The new members know it and dial it, so it finds them. Without a disk, it learns in the same way that it must
-    join again."""
+    """The new members know the peer and dial it, which is how it finds them. A peer without a disk learns in the same
+    way that it must rejoin.
+    """
     settings = Settings(trailing_entries=1) if snapshots else Settings()
     async with running("abc", disks=tmp_path if durable else None, settings=settings) as peers:
         await peers["c"].store.put("k", 0)

@@ -1,4 +1,4 @@
-"""What fails is tried again ever more slowly, and the words name its cause."""
+"""Failed operations are retried with backoff, and error messages name the cause."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def failure(number: int, path: Path) -> StorageError:
 async def test_snapshots_to_a_member_with_a_full_disk_back_off(
     autojump_clock: trio.abc.Clock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is sent ever more rarely. Both sides say why, once. With room, the member catches up."""
+    """Each side logs the cause once. The member catches up when its disk has space again."""
     attempts: set[Path] = set()
     write = UnsyncedFile.pwrite
 
@@ -70,10 +70,10 @@ class HangingAddresses(MemoryTransport):
 
 
 @pytest.mark.parametrize("members", [None, {"b": "memory-b", "c": "memory-c"}])
-async def test_addresses_that_hang_delay_no_join(
+async def test_unresponsive_addresses_do_not_delay_a_join(
     autojump_clock: trio.abc.Clock, members: dict[str, str] | None
 ) -> None:
-    """Neither that of a new peer, nor that of one that would otherwise found a cluster."""
+    """This holds both for a new peer and for one that would otherwise bootstrap a cluster."""
     async with running("a") as peers:
         await peers["a"].store.put("key", 1)
         begun, transport = trio.current_time(), HangingAddresses(peers.network)
@@ -86,7 +86,7 @@ async def test_addresses_that_hang_delay_no_join(
 async def test_the_doctor_names_a_link_that_loses_large_frames(
     autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch, breaks: bool
 ) -> None:
-    """The leader's doctor names it, whether such a frame is dropped or ends the connection."""
+    """The leader reports the link whether a large frame is silently dropped or closes the connection."""
     async with running("a") as peers:
         await (await peers.join("b", learner=True)).wait_ready()
         transport = peer_of(peers["a"]).supervisor._transport
@@ -106,7 +106,7 @@ async def test_the_doctor_names_a_link_that_loses_large_frames(
 
 
 async def test_a_listed_non_member_is_logged_once(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
-    """One log line says that the list adds nobody."""
+    """The warning says that listing a peer in ``members=`` does not add it to an existing cluster."""
     async with running("a", disks=tmp_path) as peers:
         await peers["a"].store.put("key", 1)
         await peers.shutdown("a")
@@ -120,10 +120,10 @@ async def test_a_listed_non_member_is_logged_once(autojump_clock: trio.abc.Clock
 @pytest.mark.parametrize(
     ("number", "words"), [(errno.EROFS, "mounted read-only"), (errno.EACCES, "write .*snapshots: change its perm")]
 )
-async def test_a_snapshot_write_error_ends_the_peer(
+async def test_a_snapshot_write_error_stops_the_peer(
     autojump_clock: trio.abc.Clock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int, words: str
 ) -> None:
-    """The caller of ``snapshot()`` gets the cause, and the peer ends with it."""
+    """Both ``snapshot()`` and ``run()`` raise an error that names the cause."""
 
     def refuse(_: object, path: Path, *, create: bool = False) -> None:
         raise failure(number, path)
@@ -142,8 +142,8 @@ async def test_a_snapshot_write_error_ends_the_peer(
 
 
 @pytest.mark.posix("binds a Unix socket")
-def test_only_a_leading_at_of_the_notify_socket_is_special(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The paths of systemd's template units have one in the middle."""
+def test_only_a_leading_at_sign_in_notify_socket_is_special(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The socket paths of systemd's template units have an ``@`` in the middle."""
     service = runpy.run_path(str(Path(__file__).parents[3] / "examples" / "service.py"))
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("NOTIFY_SOCKET", "replikv@a")

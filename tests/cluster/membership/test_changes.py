@@ -1,4 +1,4 @@
-"""Peers join, are promoted, replaced and removed, while the cluster works."""
+"""Peers are added, promoted, replaced and removed while the cluster is running."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from replikv import Cluster, ConfigurationError, MemoryTransport, RemovedError, 
 from replikv.demo.ports import HOST, free_ports
 
 
-async def test_a_lone_peer_grows(autojump_clock: trio.abc.Clock) -> None:
-    """The new peer gets all data as a learner, then becomes a voter by itself."""
+async def test_a_single_member_cluster_grows_as_peers_join(autojump_clock: trio.abc.Clock) -> None:
+    """Each new peer receives all the data as a learner, and is then promoted automatically."""
     async with running("a") as peers:
         await peers["a"].store.put("k", 1)
         for node_id in "bc":
@@ -46,7 +46,7 @@ async def test_a_permanent_learner_does_not_vote(autojump_clock: trio.abc.Clock)
 
 @pytest.mark.slow
 async def test_the_number_of_voters_is_limited(autojump_clock: trio.abc.Clock) -> None:
-    """The others stay learners."""
+    """Members beyond ``voters_max`` stay learners."""
     async with running("abc", voters_max=4) as peers:
         for node_id in "defg":
             await peers.join(node_id)
@@ -55,7 +55,7 @@ async def test_the_number_of_voters_is_limited(autojump_clock: trio.abc.Clock) -
         assert (4, 3) == (roles.count("voter"), roles.count("learner"))
 
 
-async def test_a_removed_peer_ends_with_removed_error(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_removed_peer_stops_with_removed_error(autojump_clock: trio.abc.Clock) -> None:
     """Any peer may remove it, and the others continue."""
     async with running("ab") as peers, trio.open_nursery() as nursery:
         raised: list[BaseException] = []
@@ -84,8 +84,8 @@ async def test_a_removed_peer_ends_with_removed_error(autojump_clock: trio.abc.C
     assert "was removed" in str(raised[0])
 
 
-async def test_the_leader_is_removed(autojump_clock: trio.abc.Clock) -> None:
-    """It transfers leadership, and the call returns on any peer."""
+async def test_a_follower_can_remove_the_leader(autojump_clock: trio.abc.Clock) -> None:
+    """The leader transfers leadership first."""
     async with running("abc") as peers:
         leader = id_of(await peers.leader())
         follower = (await peers.followers())[0]
@@ -95,8 +95,8 @@ async def test_the_leader_is_removed(autojump_clock: trio.abc.Clock) -> None:
         assert [leader] == list(peers.removed)
 
 
-async def test_a_leader_removes_itself(autojump_clock: trio.abc.Clock) -> None:
-    """The call returns before the peer ends."""
+async def test_a_leader_can_remove_itself(autojump_clock: trio.abc.Clock) -> None:
+    """The call returns before the peer stops."""
     async with running("abc") as peers:
         leader = await peers.leader()
         node_id = id_of(leader)
@@ -107,7 +107,7 @@ async def test_a_leader_removes_itself(autojump_clock: trio.abc.Clock) -> None:
         await (await peers.leader()).store.put("k", 1)
 
 
-async def test_the_last_voter_stays(autojump_clock: trio.abc.Clock) -> None:
+async def test_the_last_voter_cannot_be_removed(autojump_clock: trio.abc.Clock) -> None:
     """A cluster without voters could not commit anything."""
     async with running("a") as peers:
         await peers.join("b", learner=True)
@@ -117,8 +117,8 @@ async def test_the_last_voter_stays(autojump_clock: trio.abc.Clock) -> None:
             await peers["b"].remove_member("x")
 
 
-async def test_a_peer_without_a_disk_comes_back_as_a_learner(autojump_clock: trio.abc.Clock) -> None:
-    """It has lost its votes, so it joins with a new incarnation by itself. Then it becomes a voter again."""
+async def test_a_restarted_in_memory_peer_rejoins_and_becomes_a_voter_again(autojump_clock: trio.abc.Clock) -> None:
+    """It has forgotten how it voted, so it automatically rejoins as a learner with a new incarnation."""
     async with running("abc") as peers:
         await peers["a"].store.put("k", 1)
         follower = (await peers.followers())[0]
@@ -131,8 +131,8 @@ async def test_a_peer_without_a_disk_comes_back_as_a_learner(autojump_clock: tri
         await peers.converge()
 
 
-async def test_a_voter_that_cannot_be_reached_is_refused(autojump_clock: trio.abc.Clock) -> None:
-    """It would cost the quorum, unless ``force`` is given. It can be added as a learner."""
+async def test_adding_an_unreachable_voter_is_refused_unless_it_is_forced(autojump_clock: trio.abc.Clock) -> None:
+    """It would put the quorum at risk. The same peer can be added as a learner."""
     async with running("ab") as peers:
         with pytest.raises(UnavailableError, match="cannot be reached"):
             await peers["a"].add_member("c", "memory-c")
@@ -147,7 +147,7 @@ async def test_a_voter_that_cannot_be_reached_is_refused(autojump_clock: trio.ab
 
 
 async def test_a_caller_with_a_short_timeout_gets_the_reason(autojump_clock: trio.abc.Clock) -> None:
-    """The leader waits for the obstacle to end, but answers with the reason before the caller's time is over."""
+    """The leader waits for the change to become possible, but responds with the reason before the caller times out."""
     async with running("ab", request_timeout_s=1.0) as peers:
         await peers.leader()
         await trio.sleep(2.0)  # until it knows who is there
@@ -168,8 +168,7 @@ async def test_a_live_voter_is_not_removed_while_others_are_down(autojump_clock:
         await leader.store.put("k", 2)
 
 
-async def test_a_gone_voter_is_replaced(autojump_clock: trio.abc.Clock) -> None:
-    """A learner that has caught up replaces it automatically."""
+async def test_a_stopped_voter_is_automatically_replaced_by_a_learner(autojump_clock: trio.abc.Clock) -> None:
     async with running("abc", voters_max=3) as peers:
         await peers.join("d")
         await peers.roles("abc", "d")
@@ -179,8 +178,9 @@ async def test_a_gone_voter_is_replaced(autojump_clock: trio.abc.Clock) -> None:
 
 
 @pytest.mark.parametrize(("node_id", "address"), [("\ud800", "m"), ("d\n", "m"), ("", "m"), ("d", "m\x00"), ("d", "")])
-async def test_invalid_node_ids_are_rejected(autojump_clock: trio.abc.Clock, node_id: str, address: str) -> None:
-    """Invalid names are rejected before any request is sent."""
+async def test_add_member_rejects_an_invalid_node_id_or_address(
+    autojump_clock: trio.abc.Clock, node_id: str, address: str
+) -> None:
     async with running("a") as peers:
         with pytest.raises(ConfigurationError):
             await peers["a"].add_member(node_id, address, learner=True)

@@ -1,5 +1,4 @@
-"""Connections: voters are connected to all members, learners to voters. Other connections are made if they are
-needed."""
+"""Voters connect to all members, and learners only to voters. Other connections are opened when they are needed."""
 
 from __future__ import annotations
 
@@ -45,8 +44,8 @@ async def test_learners_are_connected_to_voters_only(autojump_clock: trio.abc.Cl
             await trio.sleep(SETTINGS.heartbeat_interval_s)
 
 
-async def test_a_learner_needs_no_time_to_find_a_new_leader(autojump_clock: trio.abc.Clock) -> None:
-    """Its pending puts return within a heartbeat interval of those of a voter."""
+async def test_a_learner_finds_a_new_leader_as_quickly_as_a_voter(autojump_clock: trio.abc.Clock) -> None:
+    """Its pending puts return within one heartbeat interval of a voter's."""
     async with running("abc", settings=SETTINGS) as peers:
         for node_id in "xy":
             await peers.join(node_id)
@@ -108,10 +107,10 @@ async def test_connections_follow_role_changes(autojump_clock: trio.abc.Clock, t
         await connected(peers, {"b": voters, learner: voters})
 
 
-async def test_a_learner_whose_voters_were_all_replaced_is_found(
+async def test_a_learner_reconnects_after_all_the_voters_that_it_knew_were_replaced(
     autojump_clock: trio.abc.Clock, tmp_path: Path
 ) -> None:
-    """The learner has moved, and its old voters are gone. It knows the present voters only as learners."""
+    """The learner has also moved to a new address, and knows the current voters only as learners."""
     async with running("ab", settings=SETTINGS, disks=tmp_path) as peers:
         for node_id in "xyz":
             await peers.join(node_id, learner=True)

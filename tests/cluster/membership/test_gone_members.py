@@ -1,4 +1,4 @@
-"""Members that are gone are removed, and can join again."""
+"""Members that stay unreachable are removed automatically, and can rejoin."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from replikv.transport.memory import _Fabric
 
 
 @pytest.mark.slow
-async def test_peers_in_memory_are_removed_within_a_minute(autojump_clock: trio.abc.Clock) -> None:
-    """A killed voter and a learner that has ended. Both return with the arguments that they had."""
+async def test_unreachable_in_memory_peers_are_removed_within_a_minute(autojump_clock: trio.abc.Clock) -> None:
+    """One is a killed voter, the other a learner that shut down. Both then rejoin with their original arguments."""
     async with running() as peers:
         await (await peers.join("d", learner=True)).wait_ready()
         await peers.shutdown("d")
@@ -29,10 +29,10 @@ async def test_peers_in_memory_are_removed_within_a_minute(autojump_clock: trio.
 
 @pytest.mark.parametrize("durable", [False, True])
 @pytest.mark.parametrize("hears", [False, True])
-async def test_a_peer_that_was_only_cut_off_joins_again(
+async def test_a_peer_that_was_removed_during_a_partition_rejoins(
     autojump_clock: trio.abc.Clock, tmp_path: Path, durable: bool, hears: bool
 ) -> None:
-    """Its block goes on, also if it has heard the leader all the time."""
+    """It keeps running, even if the partition was one-way and it could still hear the leader."""
     disks = tmp_path if durable else None
     async with running("a", disks=disks, memory_member_remove_after_s=6, member_remove_after_s=6) as peers:
         away = await peers.join("b", learner=True)
@@ -49,8 +49,12 @@ async def test_a_peer_that_was_only_cut_off_joins_again(
 
 
 @pytest.mark.portable
-async def test_three_voters_with_disks_remain(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
-    """Of five, two are removed, but not a third. One that was removed returns with its directory alone."""
+async def test_automatic_removal_keeps_at_least_three_durable_voters(
+    autojump_clock: trio.abc.Clock, tmp_path: Path
+) -> None:
+    """Of five voters, two that are killed are removed, but a third is not. A removed voter rejoins with only its data
+    directory.
+    """
     async with running("abcde", disks=tmp_path, member_remove_after_s=5) as peers:
         await peers["a"].wait_ready()
         await trio.sleep(1)
@@ -65,8 +69,8 @@ async def test_three_voters_with_disks_remain(autojump_clock: trio.abc.Clock, tm
         await peers.roles("abcd")
 
 
-async def test_the_silence_of_a_new_member_begins_when_it_is_added(autojump_clock: trio.abc.Clock) -> None:
-    """Not when the leader was elected."""
+async def test_a_new_members_removal_timeout_starts_when_it_is_added(autojump_clock: trio.abc.Clock) -> None:
+    """The timeout does not count from the leader's election."""
     async with running("a", member_remove_after_s=5) as peers:
         await trio.sleep(10)
         await peers["a"].add_member("b", "memory-b", learner=True)
@@ -76,7 +80,7 @@ async def test_the_silence_of_a_new_member_begins_when_it_is_added(autojump_cloc
 
 
 async def test_a_peer_is_not_removed_while_it_receives_a_large_state(autojump_clock: trio.abc.Clock) -> None:
-    """It would never get in."""
+    """Otherwise it could never finish joining."""
     async with running("a", memory_member_remove_after_s=5, snapshot_send_bytes_per_s=50_000) as peers:
         await peers["a"].store.update({str(number): bytes(50_000) for number in range(12)})
         begun = trio.current_time()
@@ -105,10 +109,10 @@ async def test_a_peer_that_is_removed_before_its_first_snapshot_asks_again(autoj
     assert [True, True] == [stall_s >= 5 for stall_s in stalls_s], stalls_s
 
 
-async def test_missing_learners_are_dialed_rarely_and_named_once(
+async def test_unreachable_learners_are_dialed_rarely_and_reported_once(
     autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They share one sentence of the doctor. One that comes is connected at once."""
+    """They share one ``doctor()`` finding. A learner that does start is connected immediately."""
     dials: list[float] = []
     reach = _Fabric.reach
 
@@ -134,7 +138,7 @@ async def test_missing_learners_are_dialed_rarely_and_named_once(
 async def test_a_peer_rejoins_when_the_cause_of_its_removal_is_forgotten(
     autojump_clock: trio.abc.Clock, tmp_path: Path
 ) -> None:
-    """The others have compacted their logs, and were restarted."""
+    """The remaining member has compacted its log and restarted since the removal."""
     async with running("a", disks=tmp_path, member_remove_after_s=5, trailing_entries=1) as peers:
         await (await peers.join("b", learner=True)).wait_ready()
         await peers.kill("b")

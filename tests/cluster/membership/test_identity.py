@@ -1,4 +1,4 @@
-"""Identities: clusters are separate, node ids are bound to data, and a peer that has lost its disk cannot return."""
+"""Clusters stay separate, each node id is bound to one incarnation, and a peer that lost its disk is refused."""
 
 from __future__ import annotations
 
@@ -38,22 +38,25 @@ async def bound(peers: Peers) -> dict[str, tuple[str, bool]]:
     return records(peers.all[0])
 
 
-async def test_the_cluster_id_is_the_same_everywhere(autojump_clock: trio.abc.Clock) -> None:
-    """It is computed from the member ids and the cluster's name. Any difference gives another id."""
+async def test_clusters_have_the_same_id_only_if_they_have_the_same_initial_members(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    """The id is computed from the member ids and the cluster name."""
     async with running("abc") as peers, running("abc", seed=1) as again, running("abcd") as others:
         ids = {cluster.status().cluster_id for cluster in peers.all + again.all}
         assert 1 == len(ids)
         assert ids != {cluster.status().cluster_id for cluster in others.all}
 
 
-async def test_lone_clusters_are_all_different(autojump_clock: trio.abc.Clock) -> None:
-    """Each draws a random id."""
+async def test_single_member_clusters_get_distinct_random_ids(autojump_clock: trio.abc.Clock) -> None:
     async with Cluster("a") as one, Cluster("a") as other:
         assert one.status().cluster_id != other.status().cluster_id
 
 
-async def test_the_leader_binds_every_incarnation(autojump_clock: trio.abc.Clock) -> None:
-    """Soon after the first election, every peer has applied the binding of each node id."""
+async def test_the_leader_binds_every_node_id_to_its_incarnation(autojump_clock: trio.abc.Clock) -> None:
+    """Soon after the first election, every peer has applied all the bindings, and the leader does not propose them
+    again.
+    """
     async with running() as peers:
         bindings = await bound(peers)
         assert {cluster_id: (peer_of(peers[cluster_id]).identity.incarnation, True) for cluster_id in "abc"} == bindings
@@ -63,7 +66,7 @@ async def test_the_leader_binds_every_incarnation(autojump_clock: trio.abc.Clock
         assert term_and_last == [cluster.status().last_index for cluster in peers.all]  # once, not again and again
 
 
-async def test_a_member_that_comes_late_is_bound_when_it_comes(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_member_that_starts_late_is_bound_when_it_connects(autojump_clock: trio.abc.Clock) -> None:
     """The others do not wait for it."""
     async with running(absent="c") as peers:
         await peers["a"].store.put("key", 1)
@@ -78,8 +81,9 @@ async def test_a_member_that_comes_late_is_bound_when_it_comes(autojump_clock: t
 async def test_a_peer_that_lost_its_disk_is_refused(
     autojump_clock: trio.abc.Clock, tmp_path: Path, wait_s: float
 ) -> None:
-    """It gets WrongClusterError, and the others continue. This also holds before the incarnations are bound, because
-    peers remember the incarnations of handshakes."""
+    """It gets WrongClusterError, and the others continue. This holds even before the incarnations are bound, because
+    peers remember the incarnations that they saw in handshakes.
+    """
     async with running(disks=tmp_path) as peers:
         await trio.sleep(wait_s)
         victim = id_of(peers["b"])
@@ -95,8 +99,10 @@ async def test_a_peer_that_lost_its_disk_is_refused(
         assert 1 == await peers[victim].store.get("key")  # its disk was brought back
 
 
-async def test_a_lost_disk_ends_only_its_own_peer(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
-    """It does not know any address. The members dial it, it dials them back, and they reject it with the reason."""
+async def test_a_peer_that_lost_its_disk_and_knows_no_addresses_still_learns_why_it_is_refused(
+    autojump_clock: trio.abc.Clock, tmp_path: Path
+) -> None:
+    """The members dial it, it dials them back, and they refuse it with the reason. Only that peer stops."""
     async with running(disks=tmp_path) as peers:
         await bound(peers)
         await peers.shutdown("b")
@@ -108,8 +114,8 @@ async def test_a_lost_disk_ends_only_its_own_peer(autojump_clock: trio.abc.Clock
         assert 1 == await peers["c"].store.get("key")
 
 
-async def test_a_binding_counts_on_a_follower_from_the_append_on(autojump_clock: trio.abc.Clock) -> None:
-    """An uncommitted binding counts, too (thesis 4.1)."""
+async def test_a_follower_enforces_a_binding_as_soon_as_it_is_appended(autojump_clock: trio.abc.Clock) -> None:
+    """A membership entry takes effect before it is committed (thesis 4.1)."""
     async with running(absent="c") as peers:
         leader = await peers.leader(among="ab")
         (follower,) = peers.without(leader)
@@ -127,8 +133,8 @@ async def test_a_binding_counts_on_a_follower_from_the_append_on(autojump_clock:
         )
 
 
-async def test_a_peer_bound_to_another_disk_is_ignored(autojump_clock: trio.abc.Clock) -> None:
-    """If it was admitted before the binding was known, its votes and acknowledgements do not count afterwards."""
+async def test_a_peer_whose_id_is_bound_to_another_incarnation_is_ignored(autojump_clock: trio.abc.Clock) -> None:
+    """Even if it was admitted before the binding was known, its votes and acknowledgements no longer count."""
     async with running(request_timeout_s=3.0) as peers:
         await bound(peers)
         leader = await peers.leader()
@@ -147,8 +153,9 @@ async def test_a_peer_bound_to_another_disk_is_ignored(autojump_clock: trio.abc.
 async def test_a_peer_that_lost_its_disk_has_no_vote_before_the_log_is_applied(
     autojump_clock: trio.abc.Clock, tmp_path: Path
 ) -> None:
-    """At an election, it is unknown which entries are committed. So bindings in the log count, or acknowledged writes
-    could be lost."""
+    """During an election, peers do not know which entries are committed. Every binding in the log must therefore count,
+    or acknowledged writes could be lost.
+    """
     async with running(disks=tmp_path) as peers:
         await bound(peers)
         await peers.shutdown("c")
@@ -168,8 +175,9 @@ async def test_a_peer_that_lost_its_disk_has_no_vote_before_the_log_is_applied(
 async def test_a_second_process_under_the_same_id_is_refused(
     autojump_clock: trio.abc.Clock, tmp_path: Path, on_disk: bool
 ) -> None:
-    """The new process ends, whichever member it reaches first, and the first one continues. This also holds without
-    disks."""
+    """The new process stops, whichever member it reaches first, and the original keeps running. This also holds without
+    disks.
+    """
     async with running(disks=tmp_path if on_disk else None) as peers:
         await bound(peers)
         second = peers.make("a", listen="elsewhere", data_dir=tmp_path / "second" if on_disk else None)
@@ -185,8 +193,8 @@ async def test_a_second_process_under_the_same_id_is_refused(
 @pytest.mark.parametrize(
     "settings", [Settings(cluster_name="other", request_timeout_s=3.0), Settings(request_timeout_s=3.0)]
 )
-async def test_a_peer_of_another_cluster_is_kept_out(autojump_clock: trio.abc.Clock, settings: Settings) -> None:
-    """It finds no majority, and reports the reason. The dialed cluster continues."""
+async def test_a_peer_from_another_cluster_is_kept_out(autojump_clock: trio.abc.Clock, settings: Settings) -> None:
+    """It cannot reach a majority, and reports that. The cluster that it dials is not affected."""
     async with running("abc") as peers:
         await peers["a"].store.put("key", 1)
         await peers.shutdown("c")
@@ -210,8 +218,8 @@ def with_disk(node_id: str, peers: Peers, data_dir: Path) -> Cluster:
 
 
 @pytest.mark.slow
-async def test_a_peer_comes_back_with_its_disk(tmp_path: Path) -> None:
-    """The same directory has the same incarnation, so the peer is admitted and catches up."""
+async def test_a_peer_that_restarts_with_its_disk_is_admitted_and_catches_up(tmp_path: Path) -> None:
+    """The same directory gives it the same incarnation."""
     async with running(absent="c", heartbeat_interval_s=0.02, election_timeout_s=0.2) as peers:
         for value in range(3):
             await peers["a"].store.put("key", value)
@@ -220,10 +228,12 @@ async def test_a_peer_comes_back_with_its_disk(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_an_answer_to_the_previous_process_confirms_no_read(
+async def test_a_read_index_response_to_a_previous_process_does_not_confirm_a_new_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A leader may answer a read late. By then, the peer may be a new process, whose reads are newer."""
+    """A leader's response may arrive late. By then the peer may have restarted, and its reads are newer than the
+    response.
+    """
     answers: list[tuple[str, bytes]] = []
     async with running(absent="c", heartbeat_interval_s=0.02, election_timeout_s=0.3) as peers:
         await peers.leader()
@@ -260,10 +270,10 @@ async def test_an_answer_to_the_previous_process_confirms_no_read(
 
 
 @pytest.mark.slow
-async def test_a_refusal_to_the_previous_process_fails_no_new_command(
+async def test_a_refusal_meant_for_a_previous_process_does_not_fail_a_new_command(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The command of the new process was accepted, so its caller must not get "surely not applied"."""
+    """The new process's command was accepted, so its caller must not be told that it was definitely not applied."""
     batches: list[int] = []
     async with running(absent="c", heartbeat_interval_s=0.05, election_timeout_s=0.3) as peers:
         await peers.leader()

@@ -1,4 +1,4 @@
-"""A data directory that goes away under a running peer: it is noticed, and ends the peer as a failed disk does."""
+"""A running peer notices that its data directory has disappeared, and stops as it would for a failed disk."""
 
 # ruff: noqa: PT012  # a whole block raises
 
@@ -75,8 +75,8 @@ LOSSES = [
 
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("lose", LOSSES)
-async def test_lost_files_end_an_idle_peer(tmp_path: Path, lose: Callable[[Path], None]) -> None:
-    """The body is cancelled, and the error says what is gone."""
+async def test_lost_files_stop_an_idle_peer(tmp_path: Path, lose: Callable[[Path], None]) -> None:
+    """The ``async with`` block is cancelled, and the error says what is missing."""
     with trio.fail_after(30.0), pytest.raises(StorageError, match=r"deleted, moved or replaced|cannot list"):
         async with Cluster("a", data_dir=tmp_path / "a") as cluster:
             await cluster.store.put("key", 1)
@@ -87,7 +87,9 @@ async def test_lost_files_end_an_idle_peer(tmp_path: Path, lose: Callable[[Path]
 
 @loses_open_files
 async def test_puts_fail_with_the_reason_after_files_are_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each put fails from the moment when it was noticed; a body that leaves then is not failed once more."""
+    """Puts fail once the loss is detected. Exiting the ``async with`` block at that point does not raise a second
+    error.
+    """
     monkeypatch.setattr(persister, "LOST_S", 60.0)  # time for the body to leave, on a busy machine
     with trio.fail_after(30.0):
         async with Cluster("a", data_dir=tmp_path / "a") as cluster:
@@ -99,8 +101,10 @@ async def test_puts_fail_with_the_reason_after_files_are_lost(tmp_path: Path, mo
 
 
 @loses_open_files
-async def test_a_snapshot_after_files_are_lost_ends_the_peer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It cannot be written."""
+async def test_taking_a_snapshot_after_files_are_lost_stops_the_peer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The snapshot cannot be written."""
     monkeypatch.setattr(persister, "CHECK_S", 3600.0)
     with trio.fail_after(30.0), pytest.raises(StorageError, match="cannot"):
         async with Cluster("a", data_dir=tmp_path / "a") as cluster:
@@ -109,8 +113,9 @@ async def test_a_snapshot_after_files_are_lost_ends_the_peer(tmp_path: Path, mon
             await cluster.snapshot()
 
 
-async def test_a_process_may_change_its_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A relative ``data_dir`` means what it meant at the start."""
+async def test_changing_the_working_directory_does_not_move_a_relative_data_dir(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     async with Cluster("a", data_dir="a") as cluster:
         await cluster.store.put("key", 1)
@@ -124,10 +129,9 @@ async def test_a_process_may_change_its_directory(tmp_path: Path, monkeypatch: p
 
 @pytest.mark.slow
 @loses_open_files
-async def test_a_leader_with_lost_files_hands_over_before_it_ends(
+async def test_a_leader_with_lost_files_transfers_leadership_before_it_stops(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The others have a leader before it ends."""
     monkeypatch.setattr(persister, "LOST_S", 2.0)
     members = {node_id: f"memory-{node_id}" for node_id in "abc"}
     network = MemoryNetwork()

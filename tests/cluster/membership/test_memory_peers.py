@@ -1,4 +1,4 @@
-"""Peers without a disk lose their state with their process, and join again by themselves as learners."""
+"""Peers without a disk lose their state when their process exits, and automatically rejoin as learners."""
 
 from __future__ import annotations
 
@@ -43,8 +43,8 @@ async def test_a_memory_peer_rejoins_after_every_restart(autojump_clock: trio.ab
 
 
 @pytest.mark.parametrize("hands_over", [True, False])
-async def test_the_leader_comes_back(autojump_clock: trio.abc.Clock, hands_over: bool) -> None:
-    """This holds with and without a transfer of leadership before."""
+async def test_an_in_memory_leader_rejoins_after_a_restart(autojump_clock: trio.abc.Clock, hands_over: bool) -> None:
+    """It either shuts down gracefully, transferring leadership, or is killed."""
     async with running("abc") as peers:
         leader = id_of(await peers.leader())
         await peers["a"].store.put("k", 1)
@@ -55,7 +55,7 @@ async def test_the_leader_comes_back(autojump_clock: trio.abc.Clock, hands_over:
 
 
 async def test_losing_two_of_five_voters_loses_no_write(autojump_clock: trio.abc.Clock) -> None:
-    """Two of five voters, including the leader, are lost. No acknowledged write is."""
+    """One of the two is the leader."""
     async with running("abcde") as peers:
         leader = id_of(await peers.leader())
         other = next(node_id for node_id in "abcde" if node_id != leader)
@@ -74,7 +74,7 @@ async def test_losing_two_of_five_voters_loses_no_write(autojump_clock: trio.abc
 
 
 async def test_puts_begun_before_a_rejoin_are_applied_once(autojump_clock: trio.abc.Clock) -> None:
-    """The peer can be used from the beginning. Its calls wait until it is a member again, and take effect once."""
+    """The peer accepts calls as soon as it starts. They wait until it is a member again."""
     async with running("abc") as peers:
         await peers["a"].store.put("n", 0)
         await trio.sleep(2)
@@ -137,7 +137,9 @@ async def test_a_watch_continues_across_a_rejoin(autojump_clock: trio.abc.Clock)
 
 
 async def test_a_watch_without_history_raises_compacted_error(autojump_clock: trio.abc.Clock) -> None:
-    """If the history does not have the next changes, the watch raises CompactedError with the revision."""
+    """The changes that the watch needs have been compacted by the time the peer rejoins. The error carries the
+    revision.
+    """
     async with running("abc", history_revisions=10) as peers:
         for value in range(100):
             await peers["a"].store.put("k", value)
@@ -152,7 +154,7 @@ async def test_a_watch_without_history_raises_compacted_error(autojump_clock: tr
 
 
 async def test_calls_time_out_if_the_peer_cannot_rejoin(autojump_clock: trio.abc.Clock) -> None:
-    """Without a quorum, the peer cannot join, and its calls end with an error in time."""
+    """The cluster has lost its quorum, so it cannot admit the peer."""
     async with running("abc") as peers:
         await peers["a"].store.put("k", 1)
         await trio.sleep(2)
@@ -181,7 +183,6 @@ async def test_calls_time_out_if_the_peer_cannot_rejoin(autojump_clock: trio.abc
 
 
 async def test_a_shutdown_during_a_rejoin_fails_waiting_calls(autojump_clock: trio.abc.Clock) -> None:
-    """Its waiting calls raise an error."""
     async with running("abc") as peers, trio.open_nursery() as nursery:
         await peers["a"].store.put("k", 1)
         await trio.sleep(2)
@@ -204,7 +205,7 @@ async def test_a_shutdown_during_a_rejoin_fails_waiting_calls(autojump_clock: tr
 
 
 async def test_a_joined_peer_rejoins_with_the_same_role(autojump_clock: trio.abc.Clock) -> None:
-    """With the same arguments, it has the same role again, also that of a permanent learner."""
+    """In particular, a permanent learner stays a learner."""
     async with running("abc") as peers:
         await peers["a"].store.put("k", 1)
         await peers.join("d", learner=True)
@@ -232,7 +233,9 @@ async def test_a_memory_peer_rejoins_at_another_address(autojump_clock: trio.abc
 
 
 async def test_all_peers_admit_the_new_incarnation(autojump_clock: trio.abc.Clock) -> None:
-    """Peers that had admitted its former incarnation and dropped its frames admit the new one."""
+    """A peer that dropped the member's frames because its incarnation was superseded must accept the new
+    incarnation.
+    """
     async with running("abcde", absent="e") as peers:
         await peers.leader(among="abcd")
         await peers["a"].store.put("k", 1)
@@ -253,8 +256,7 @@ async def test_all_peers_admit_the_new_incarnation(autojump_clock: trio.abc.Cloc
         assert [] == peers["e"].doctor()
 
 
-async def test_a_late_refusal_of_the_former_incarnation_ends_nothing(autojump_clock: trio.abc.Clock) -> None:
-    """A late refusal names the former incarnation, so it is ignored."""
+async def test_a_late_refusal_of_the_previous_incarnation_is_ignored(autojump_clock: trio.abc.Clock) -> None:
     async with running("abc") as peers:
         await peers["a"].store.put("k", 1)
         await trio.sleep(1)

@@ -1,4 +1,4 @@
-"""One member with a wrong configuration: its own doctor reports that, and the doctors of the others name it."""
+"""``doctor()`` reports a misconfigured member, both on that member and on the others."""
 
 from __future__ import annotations
 
@@ -24,8 +24,9 @@ async def told(cluster: Cluster, words: str) -> None:
 
 
 @pytest.mark.parametrize("wrong", ["name", "members"])
-async def test_a_peer_of_another_cluster_is_reported(autojump_clock: trio.abc.Clock, wrong: str) -> None:
-    """The peer has another cluster name, or other founding members."""
+async def test_a_peer_with_a_different_cluster_name_or_member_list_is_reported(
+    autojump_clock: trio.abc.Clock, wrong: str
+) -> None:
     async with running(absent="c") as peers:
         if wrong == "name":
             await peers.start("c", dataclasses.replace(peers.settings, cluster_name="other"))
@@ -36,7 +37,7 @@ async def test_a_peer_of_another_cluster_is_reported(autojump_clock: trio.abc.Cl
 
 
 async def test_both_sides_report_differing_secrets() -> None:
-    """No side acts on the refusal of the other, but both report that the secrets differ."""
+    """Neither side acts on the other's refusal, but both report it."""
     members = dict(zip("abc", [f"{HOST}:{port}" for port in free_ports(3)], strict=True))
     async with contextlib.AsyncExitStack() as stack:
         peers = [
@@ -69,10 +70,10 @@ async def test_a_wrong_secret_is_no_longer_reported_once_that_peer_has_stopped()
                 await trio.sleep(0.05)
 
 
-async def test_a_second_process_with_a_taken_node_id_ends(
+async def test_a_second_process_with_a_taken_node_id_stops_and_is_reported(
     autojump_clock: trio.abc.Clock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The second process ends with the reason, the first one continues, and the others report it."""
+    """Its error gives the reason, and the original process keeps running."""
     monkeypatch.setattr("replikv.peer.runtime.RECENT_S", 10.0)
     async with running(disks=tmp_path) as peers:
         await peers["a"].store.put("key", 1)

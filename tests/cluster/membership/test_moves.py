@@ -1,4 +1,4 @@
-"""Peers that return at another address: the others learn the address from them, and dial it from then on."""
+"""A peer that restarts at a new address announces it, and the others dial that address from then on."""
 
 from __future__ import annotations
 
@@ -36,8 +36,9 @@ async def test_a_peer_that_has_moved_is_found(autojump_clock: trio.abc.Clock, tm
         assert 3 == await peers["b"].store.get("k")
 
 
-async def test_all_peers_move_one_after_the_other(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
-    """All have new addresses at the end, the leader moves as well, and no data is lost."""
+async def test_all_peers_can_move_one_after_the_other_without_losing_data(
+    autojump_clock: trio.abc.Clock, tmp_path: Path
+) -> None:
     async with running("abc", disks=tmp_path) as peers:
         for number, node_id in enumerate("abc"):
             await peers["a"].store.put(f"k{number}", number)
@@ -58,8 +59,9 @@ async def test_all_peers_move_one_after_the_other(autojump_clock: trio.abc.Clock
         await peers.converge()
 
 
-async def test_a_learner_moves_to_a_freed_address(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
-    """An address that is free again can be used by another peer."""
+async def test_a_learner_can_move_to_an_address_that_another_peer_has_vacated(
+    autojump_clock: trio.abc.Clock, tmp_path: Path
+) -> None:
     async with running("abc", disks=tmp_path) as peers:
         await peers.join("d", learner=True)
         await peers.shutdown("b")
@@ -152,7 +154,7 @@ async def test_a_peer_moves_over_tcp(tmp_path: Path) -> None:
 
 
 async def test_two_of_three_peers_move_at_once(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
-    """They know only the old addresses of each other. The third one forwards the new ones."""
+    """Each knows only the other's old address. The third peer passes on the new ones."""
     async with running(disks=tmp_path) as peers:
         await peers["a"].store.put("k", 1)
         for node_id in "bc":

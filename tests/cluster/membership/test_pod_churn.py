@@ -72,7 +72,7 @@ class Churn:
 @pytest.mark.slow
 @pytest.mark.slow_cases(first=1)
 @pytest.mark.parametrize("seed", [*range(2), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 100))])
-async def test_the_data_survives_and_tokens_grow(autojump_clock, tmp_path, seed):
+async def test_the_data_survives_pod_churn_and_fencing_tokens_keep_increasing(autojump_clock, tmp_path, seed):
     chance, token = random.Random(seed), 0
     backup = chance.choice([None, tmp_path / "backups"])
     async with deployment(tmp_path, seed, backup=backup) as pods:

@@ -41,7 +41,7 @@ async def test_restarting_every_container_loses_nothing(autojump_clock, tmp_path
 
 
 async def test_a_lock_has_one_holder_while_the_only_pod_replaces_its_first_worker(autojump_clock, tmp_path):
-    """The peer of the pod moves to another worker, so this is not the last copy stopping."""
+    """The pod's peer moves to another worker, so there is no warning that the last copy of the data is stopping."""
     with capture_logs() as logs:
         async with deployment(tmp_path, expect=1) as pods:
             await pods.begin("a")
@@ -177,8 +177,10 @@ async def test_a_worker_is_ready_only_once_its_host_votes_again(autojump_clock, 
 
 
 @pytest.mark.portable
-async def test_lease_notes_of_an_earlier_cluster_revoke_nothing(autojump_clock, tmp_path):
-    """A new cluster grants the same lease ids again. Notes of the same cluster still free a lock at once."""
+async def test_lease_notes_from_an_earlier_cluster_revoke_nothing(autojump_clock, tmp_path):
+    """A new cluster reuses the same lease ids. Notes from the same cluster still revoke a crashed worker's leases
+    immediately.
+    """
     async with deployment(tmp_path, expect=1) as pods:
         await pods.begin("a")
         pods.start("a")
@@ -236,7 +238,7 @@ async def test_a_worker_that_the_leader_cannot_reach_names_its_port(autojump_clo
         assert "b:7001" in pods["b"].doctor()[0]
 
 
-async def test_a_name_without_addresses_is_explained(autojump_clock, tmp_path):
+async def test_doctor_explains_a_service_name_that_resolves_to_no_addresses(autojump_clock, tmp_path):
     async with deployment(tmp_path) as pods:
         pods.start("a")
         pods.listed.clear()
@@ -254,10 +256,10 @@ async def test_a_name_without_addresses_is_explained(autojump_clock, tmp_path):
     ],
 )
 @pytest.mark.parametrize(("given", "address"), [("[127.0.0.1]:7001", "127.0.0.1:7001"), ("[::1]:7001", "[::1]:7001")])
-async def test_the_variables_decide_whether_a_pod_is_ephemeral(
+async def test_environment_variables_decide_whether_a_pod_is_ephemeral(
     autojump_clock, monkeypatch, variables, ephemeral, given, address
 ):
-    """Either way it has a directory, and brackets work with both kinds of IP address."""
+    """It has a data directory either way. Brackets are accepted around both IPv4 and IPv6 addresses."""
     for name, value in {"ADDRESS": given, "JOIN": "shop:7001", "EXPECT": "3", **variables}.items():
         monkeypatch.setenv(f"REPLIKV_{name}", value)
     config = Cluster.from_env()._runner.config

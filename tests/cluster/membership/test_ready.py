@@ -1,4 +1,4 @@
-"""Peers are restarted, replaced and scaled one after the other: when the next one may be stopped."""
+"""Rolling restarts, replacements and scaling: when it is safe to stop the next peer."""
 
 from __future__ import annotations
 
@@ -24,9 +24,10 @@ async def served(peers: Peers) -> None:
 
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("members", ["ab", "abc", "abcde"])
-async def test_peers_in_memory_are_restarted_one_after_the_other(autojump_clock: trio.abc.Clock, members: str) -> None:
-    """The leader may be among them. A put on the former peer is enough to continue, because a peer that stops waits for
-    the voters that it needs."""
+async def test_in_memory_peers_survive_a_rolling_restart(autojump_clock: trio.abc.Clock, members: str) -> None:
+    """This includes the leader. The next peer can be stopped as soon as a put succeeds on the previous one, because a
+    stopping peer waits for the voters that it needs.
+    """
     async with running(members) as peers:
         await peers["a"].store.put("flag", "on")
         for node_id in 3 * members:
@@ -39,8 +40,10 @@ async def test_peers_in_memory_are_restarted_one_after_the_other(autojump_clock:
         await peers.roles(members)
 
 
-async def test_most_peers_in_memory_end_at_once(autojump_clock: trio.abc.Clock) -> None:
-    """Each gives up its vote first, so the others continue, and returning peers find them."""
+async def test_the_cluster_survives_when_most_in_memory_peers_shut_down_together(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    """Each gives up its vote first, so the remaining peer keeps working and the others can rejoin it."""
     async with running("abcde") as peers:
         await peers["a"].store.put("flag", "on")
         async with trio.open_nursery() as nursery:
@@ -55,7 +58,7 @@ async def test_most_peers_in_memory_end_at_once(autojump_clock: trio.abc.Clock) 
         await served(peers)
 
 
-async def test_a_cluster_in_memory_ends_quickly(autojump_clock: trio.abc.Clock) -> None:
+async def test_an_in_memory_cluster_shuts_down_quickly(autojump_clock: trio.abc.Clock) -> None:
     """If all stop at the same time, none waits for the others."""
     async with running("abc") as peers:
         await peers["a"].store.put("flag", "on")
@@ -85,7 +88,6 @@ async def test_a_peer_that_cannot_give_up_a_vote_stops_at_once(autojump_clock: t
 
 
 async def test_a_refused_removal_does_not_transfer_leadership(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
-    """The leader does not transfer leadership if it may not be removed."""
     async with running("abc", disks=tmp_path) as peers:
         leader = await peers.leader()
         gone, other = (id_of(cluster) for cluster in await peers.followers())
@@ -96,8 +98,8 @@ async def test_a_refused_removal_does_not_transfer_leadership(autojump_clock: tr
         assert leader.is_leader
 
 
-async def test_a_peer_with_a_disk_keeps_its_vote(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
-    """It returns with all its data."""
+async def test_a_durable_peer_keeps_its_vote_when_it_shuts_down(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
+    """It will come back with all its data."""
     async with running("abc", disks=tmp_path) as peers:
         await peers["a"].store.put("flag", "on")
         await peers.shutdown("c")
@@ -109,10 +111,10 @@ async def test_a_peer_with_a_disk_keeps_its_vote(autojump_clock: trio.abc.Clock,
 
 
 @pytest.mark.parametrize("durable", [True, False])
-async def test_killed_peers_come_back_one_after_the_other(
+async def test_peers_that_are_killed_one_after_the_other_come_back_as_voters(
     autojump_clock: trio.abc.Clock, tmp_path: Path, durable: bool
 ) -> None:
-    """They could neither give up their votes nor transfer leadership."""
+    """They had no chance to give up their votes or transfer leadership."""
     async with running("abc", disks=tmp_path if durable else None) as peers:
         await peers["a"].store.put("flag", "on")
         for node_id in "abcabc":
@@ -126,7 +128,9 @@ async def test_killed_peers_come_back_one_after_the_other(
 
 @pytest.mark.portable
 async def test_readiness_waits_for_voters_that_are_down(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
-    """If another voter stopped now, there would be no quorum. With five voters, there would."""
+    """With one of three voters down, stopping another would lose the quorum, so ``wait_ready()`` waits. With one of
+    five down, it returns.
+    """
     for members, waits in (("abc", True), ("abcde", False)):
         async with running(members, disks=tmp_path / members) as peers:
             await peers["a"].store.put("flag", "on")
@@ -142,8 +146,8 @@ async def test_readiness_waits_for_voters_that_are_down(autojump_clock: trio.abc
 
 @pytest.mark.slow
 async def test_a_peer_logs_why_it_is_not_ready(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
-    """The supervisor stops two of five processes and does not remove them. A third one that restarts tells why it is
-    not ready and what to do.
+    """A supervisor stops two of five processes without removing them. A third restarts, and logs why it is not ready
+    and what to do.
     """
     async with running("abcde", disks=tmp_path) as peers:
         await peers["a"].store.put("flag", "on")
@@ -167,10 +171,12 @@ async def test_a_peer_logs_why_it_is_not_ready(autojump_clock: trio.abc.Clock, t
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("voters_max", [3, 5])
 @pytest.mark.parametrize("gone_first", [False, True])
-async def test_machines_are_replaced(
+async def test_every_host_can_be_replaced_one_after_the_other(
     autojump_clock: trio.abc.Clock, tmp_path: Path, voters_max: int, gone_first: bool
 ) -> None:
-    """New peers become voters or stay learners. The old peer is removed while it runs, or after it has ended."""
+    """New peers become voters or stay learners, depending on ``voters_max``. Each old peer is removed either while it
+    is running or after it has stopped.
+    """
     async with running("abc", disks=tmp_path, voters_max=voters_max, voter_replace_after_s=3.0) as peers:
         await peers["a"].store.put("flag", "on")
         for old, new in zip("abc", "def", strict=True):
@@ -189,7 +195,7 @@ async def test_machines_are_replaced(
 
 
 async def test_a_permanent_learner_is_ready_without_a_vote(autojump_clock: trio.abc.Clock) -> None:
-    """A cluster of one is ready at once."""
+    """A single-member cluster is also ready immediately."""
     async with running("a") as peers:
         await peers["a"].wait_ready()
         learner = await peers.join("b", learner=True)
@@ -198,8 +204,7 @@ async def test_a_permanent_learner_is_ready_without_a_vote(autojump_clock: trio.
         assert "learner" == learner.status().members["b"].role
 
 
-async def test_waiting_for_readiness_raises_when_the_peer_ends(autojump_clock: trio.abc.Clock) -> None:
-    """The call raises the same error as any other."""
+async def test_wait_ready_raises_cluster_closed_error_when_the_peer_stops(autojump_clock: trio.abc.Clock) -> None:
     async with running("abc", absent="bc") as peers, trio.open_nursery() as nursery:
 
         async def wait() -> None:
@@ -216,8 +221,8 @@ async def test_waiting_for_readiness_raises_when_the_peer_ends(autojump_clock: t
 
 
 @pytest.mark.slow
-async def test_planned_changes_cause_no_alarm(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
-    """Starts, restarts, new members and removals cause no alarm. A longer absence does."""
+async def test_planned_changes_cause_no_doctor_findings(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
+    """That covers starts, restarts, new members and removals. A longer absence is reported."""
     told: set[str] = set()
     async with running("abc", disks=tmp_path) as peers, trio.open_nursery() as nursery:
 

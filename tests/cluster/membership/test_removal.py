@@ -1,4 +1,4 @@
-"""Members that are removed, also several at once: their errors, and the results of calls when leaders are lost."""
+"""Removing one or several members: the errors that they get, and the outcome of a change when the leader is lost."""
 
 from __future__ import annotations
 
@@ -60,8 +60,8 @@ async def test_a_peer_removed_while_down_gets_removed_error(
         await peers.roles("abc")
 
 
-async def test_a_removed_peer_without_a_disk_stays_away(autojump_clock: trio.abc.Clock) -> None:
-    """With ``members=`` alone, it stays removed. With ``join=``, it joins again."""
+async def test_a_removed_in_memory_peer_rejoins_only_with_join(autojump_clock: trio.abc.Clock) -> None:
+    """With ``members=`` alone, it stays removed."""
     async with running("abc") as peers:
         await peers["a"].store.put("k", 1)
         await trio.sleep(2)
@@ -74,8 +74,8 @@ async def test_a_removed_peer_without_a_disk_stays_away(autojump_clock: trio.abc
         await peers.roles("abc")
 
 
-async def test_a_removal_cancels_the_body(autojump_clock: trio.abc.Clock) -> None:
-    """The block raises RemovedError unwrapped, after the body has had time to clean up."""
+async def test_a_removal_cancels_the_with_block(autojump_clock: trio.abc.Clock) -> None:
+    """The ``async with`` statement raises RemovedError unwrapped, after the code inside it has cleaned up."""
     async with running("ab") as peers:
         steps: list[str] = []
 
@@ -135,7 +135,7 @@ async def test_pending_calls_of_a_removed_peer_have_correct_outcomes(autojump_cl
 
 
 async def test_a_put_on_a_removed_peer_fails_with_the_reason(autojump_clock: trio.abc.Clock) -> None:
-    """The error names the removal, and another member can settle the outcome."""
+    """The error names the removal, and another member can determine the outcome."""
     async with running("abc") as peers:
         joined = await peers.join("d")
         await peers.roles("abcd")
@@ -148,7 +148,6 @@ async def test_a_put_on_a_removed_peer_fails_with_the_reason(autojump_clock: tri
 
 
 async def test_a_learner_can_be_removed_but_a_non_member_cannot(autojump_clock: trio.abc.Clock) -> None:
-    """Learners can be removed as well. Removing an unknown member is an error."""
     async with running("abc") as peers:
         await peers.join("d", learner=True)
         await peers["d"].remove_member("d")
@@ -188,7 +187,7 @@ async def counting(peers: Peers, *node_ids: str) -> AsyncIterator[list[int]]:
 
 @pytest.mark.slow
 async def test_three_voters_are_replaced_in_one_change(autojump_clock: trio.abc.Clock) -> None:
-    """This holds with any of them as the leader, and puts continue."""
+    """Increments continue throughout, and none is lost or repeated."""
     async with running("abc") as peers:
         for node_id in "xyz":
             await peers.join(node_id, learner=True)
@@ -205,8 +204,8 @@ async def test_three_voters_are_replaced_in_one_change(autojump_clock: trio.abc.
         await peers.converge()
 
 
-async def test_a_second_change_meanwhile_is_refused(autojump_clock: trio.abc.Clock) -> None:
-    """The error explains what to do, and nothing of it is done. One after the other, both changes succeed."""
+async def test_a_membership_change_is_refused_while_another_is_in_progress(autojump_clock: trio.abc.Clock) -> None:
+    """The error says to try again, and the refused change has no effect. Changes made one after the other succeed."""
     async with running("abc") as peers:
         for node_id in "de":
             await peers.join(node_id, learner=True)
@@ -240,8 +239,9 @@ async def test_a_second_change_meanwhile_is_refused(autojump_clock: trio.abc.Clo
 async def test_a_change_has_a_correct_outcome_if_the_leader_is_lost(
     autojump_clock: trio.abc.Clock, kill_after_s: float, cut_off: bool
 ) -> None:
-    """The leader is killed or disconnected at any point. The call returns after the change, or raises the right
-    error."""
+    """The leader is killed or partitioned at various points. The call returns only if the change was made, and raises
+    UnavailableError only if it was not.
+    """
     async with running("abcde", request_timeout_s=8.0) as peers:
         await peers.join("x", learner=True)
         await peers.roles("abcde", "x")
@@ -279,7 +279,9 @@ async def test_a_change_has_a_correct_outcome_if_the_leader_is_lost(
 
 
 async def test_a_change_without_a_quorum_has_a_correct_outcome(autojump_clock: trio.abc.Clock) -> None:
-    """If it may have been proposed, the outcome is unknown. Otherwise, it was surely not made."""
+    """If the change may have been proposed, the outcome is unknown. Otherwise, the error says that nothing
+    was changed.
+    """
     async with running("abc", request_timeout_s=5.0) as peers:
         await peers.join("x", learner=True)
         await peers.roles("abc", "x")
@@ -301,10 +303,10 @@ async def test_a_change_without_a_quorum_has_a_correct_outcome(autojump_clock: t
         await peers["a"].store.put("k", 1)
 
 
-async def test_a_change_can_be_repeated_after_a_lost_answer(
+async def test_a_change_is_retried_successfully_after_its_response_is_lost(
     autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The change was made, but no answer arrived. A repeated request for it succeeds."""
+    """The first request made the change, so the retry must not fail with "not a member"."""
     async with running("abc") as peers:
         await peers.join("x", learner=True)
         await peers.roles("abc", "x")
@@ -340,7 +342,9 @@ async def test_a_change_can_be_repeated_after_a_lost_answer(
 async def test_a_change_that_may_still_commit_is_not_reported_as_failed(
     autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The result of a first attempt is unknown. If a later one is rejected, the first may still be in the log."""
+    """The outcome of the first attempt is unknown. Even if a retry is rejected, the first attempt may still be in the
+    log.
+    """
     async with running() as peers:
         leader = await peers.leader()
         served = 0
@@ -358,8 +362,9 @@ async def test_a_change_that_may_still_commit_is_not_reported_as_failed(
 
 
 async def test_a_lagging_caller_does_not_report_its_change_as_failed(autojump_clock: trio.abc.Clock) -> None:
-    """The leader has made the change, but this peer does not apply it in time. The error must not be "surely not
-    done"."""
+    """The leader has made the change, but the caller's peer does not apply it in time. The error must not claim that
+    nothing was changed.
+    """
     async with running("abc", request_timeout_s=5.0) as peers:
         await peers.join("x", learner=True)
         await peers.roles("abc", "x")
@@ -375,8 +380,10 @@ async def test_a_lagging_caller_does_not_report_its_change_as_failed(autojump_cl
 
 
 @pytest.mark.portable
-async def test_a_peer_removed_and_added_while_away_continues(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
-    """Its disk is still valid. It applies both changes, and continues."""
+async def test_a_peer_that_was_removed_and_added_again_while_down_keeps_running(
+    autojump_clock: trio.abc.Clock, tmp_path: Path
+) -> None:
+    """Its disk is still valid, and it applies both changes."""
     async with running("abc", disks=tmp_path) as peers:
         await peers["a"].store.put("k", 1)
         await peers.join("d")
@@ -431,7 +438,7 @@ async def freed(cluster: Cluster) -> None:
 async def test_the_leases_of_a_removed_peer_are_revoked(
     autojump_clock: trio.abc.Clock, leads: bool, replaced: bool
 ) -> None:
-    """Its leases are revoked at once, after the bodies have ended."""
+    """They are revoked as soon as their holders have exited their ``async with`` blocks."""
     async with running("abc", voters_max=3) as peers:
         if replaced:
             await peers.join("d")
@@ -452,8 +459,8 @@ async def test_the_leases_of_a_removed_peer_are_revoked(
             assert body_ended.is_set()
 
 
-async def test_a_block_that_holds_a_lease_ends_with_removed_error(autojump_clock: trio.abc.Clock) -> None:
-    """The removal is the cause, so the lease's block raises this error, too."""
+async def test_a_removed_peer_that_holds_a_lease_raises_removed_error(autojump_clock: trio.abc.Clock) -> None:
+    """The caller gets the cause, not an error about the lost lease."""
     async with running("ab") as peers:
         body_ended = trio.Event()
 

@@ -41,8 +41,8 @@ async def test_voters_are_spread_over_the_zones(autojump_clock: trio.abc.Clock) 
 
 
 @pytest.mark.slow
-async def test_the_zone_of_a_gone_voter_is_filled_again(autojump_clock: trio.abc.Clock) -> None:
-    """A learner of the same zone replaces the voter, although others could."""
+async def test_a_lost_voter_is_replaced_by_a_learner_from_the_same_zone(autojump_clock: trio.abc.Clock) -> None:
+    """Learners in other zones are also available."""
     settings = {
         node_id: Settings(zone=zone, voters_max=3, memory_member_remove_after_s=3600)
         for node_id, zone in zip("abcdef", ("one", "two", "three", "one", "two", "three"), strict=True)
@@ -64,7 +64,7 @@ async def test_the_zone_of_a_gone_voter_is_filled_again(autojump_clock: trio.abc
 async def test_a_voter_that_was_replaced_comes_back_as_a_learner(
     autojump_clock: trio.abc.Clock, tmp_path: Path
 ) -> None:
-    """It returns with its disk, and becomes a voter when there is a free place."""
+    """It restarts with its disk, and becomes a voter again when there is a vacancy."""
     async with running("abc", disks=tmp_path, voters_max=3) as peers:
         await peers.join("d")
         await peers.roles("abc", "d")
@@ -80,7 +80,7 @@ async def test_a_voter_that_was_replaced_comes_back_as_a_learner(
 
 
 @pytest.mark.slow
-async def test_a_voter_that_is_away_shortly_keeps_its_vote(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
+async def test_a_voter_that_is_down_briefly_keeps_its_vote(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
     """Restarts and deployments do not change the voters."""
     async with running("abc", disks=tmp_path, voters_max=3) as peers:
         await peers.join("d")
@@ -106,8 +106,8 @@ async def test_no_voter_is_demoted_without_a_replacement(autojump_clock: trio.ab
 
 
 @pytest.mark.slow
-async def test_two_gone_voters_are_replaced_at_once(autojump_clock: trio.abc.Clock) -> None:
-    """There is one joint change, while puts continue."""
+async def test_two_lost_voters_are_replaced_at_once(autojump_clock: trio.abc.Clock) -> None:
+    """One joint-consensus change replaces both, while writes continue."""
     async with running("abcde") as peers:
         for node_id in "fg":
             await peers.join(node_id)

@@ -1,4 +1,4 @@
-"""Accidents that coincide: disks that hang, are lost or return, while other members lag or are cut off."""
+"""Coinciding faults: disks hang, are lost or come back while other members lag or are partitioned."""
 
 from __future__ import annotations
 
@@ -37,7 +37,9 @@ def cut_off(simulation, *hosts):
 @pytest.mark.fast_cases(first=0)
 @pytest.mark.parametrize("in_memory", [False, slow(True)])
 def test_a_member_that_missed_the_bootstrap_starts_no_second_cluster(in_memory):
-    """It has heard that the first member is empty. Much later it hears the same of one that has lost its data."""
+    """It heard earlier that the first member was empty. Much later, it hears the same from a member that has lost its
+    data.
+    """
     with machines(in_memory=in_memory) as (simulation, (first, second, third)):
         first.enable()
         third.enable()
@@ -60,7 +62,7 @@ def test_a_member_that_missed_the_bootstrap_starts_no_second_cluster(in_memory):
 
 @pytest.mark.fast_cases(first=0)
 @pytest.mark.parametrize("seed", [1, *map(slow, range(2, 8))])
-def test_a_bootstrap_goes_on_after_all_members_restart_in_its_first_election(seed):
+def test_a_bootstrap_completes_after_all_members_restart_during_its_first_election(seed):
     with machines(seed=seed) as (simulation, hosts):
         for host in hosts:
             host.enable()
@@ -85,7 +87,7 @@ def bootstrap_without_third(simulation, first, second, third):
 
 @pytest.mark.slow
 def test_an_empty_voter_keeps_its_vote_when_it_meets_an_emptied_member():
-    """It was cut off just after the hellos, and the first member needs that vote."""
+    """It was partitioned just after the members exchanged hellos, and the first member needs its vote."""
     with machines(in_memory=True) as (simulation, (first, second, third)):
         reconnect_third = bootstrap_without_third(simulation, first, second, third)
         reconnect_first = cut_off(simulation, first)
@@ -115,8 +117,8 @@ def test_a_disk_that_returns_after_an_empty_start_restores_the_majority():
 
 
 @pytest.mark.portable
-def test_a_disk_that_returns_while_it_is_being_replaced_heals():
-    """It has followed the leader by the time the change is committed, and its connections stay open."""
+def test_a_peer_recovers_if_its_disk_returns_while_the_replacement_is_being_committed():
+    """By the time the change is committed, the peer is following the leader, and its connections stay open."""
     with machines(write_s=0.05, delay_s=0.01) as (simulation, hosts):
         leader, late, slow_follower = start(simulation, hosts)
         real, changed = late.volume, leader.node.raft.pending_membership_index
@@ -166,7 +168,9 @@ def test_a_voter_is_not_removed_if_the_quorum_would_need_a_disk_that_hangs():
 @pytest.mark.fast_cases(first=0)
 @pytest.mark.parametrize("pause_s", [slow(0.0), 2.5])
 def test_a_late_refusal_does_not_stop_a_member_that_was_killed_while_joining(pause_s):
-    """It starts again empty. A lagging member refuses its first hello: at once, or when it has long caught up."""
+    """It restarts empty. A lagging member refuses its first hello, either immediately or long after it has
+    caught up.
+    """
     with machines(peers=5) as (simulation, hosts):
         _, paused, joining, *_ = start(simulation, hosts)
         paused.processes[0].stalled_until = simulation.now + pause_s
@@ -185,8 +189,8 @@ def test_a_late_refusal_does_not_stop_a_member_that_was_killed_while_joining(pau
 
 
 @pytest.mark.portable
-def test_a_founder_that_is_deleted_before_its_first_connection_is_replaced_and_removed():
-    """It never said that it is ephemeral."""
+def test_an_initial_member_deleted_before_its_first_connection_is_replaced_and_removed():
+    """It never announced that it is ephemeral."""
     with machines(start="expect", ephemeral=True) as (simulation, hosts):
         for host in hosts:
             host.settings = dataclasses.replace(host.settings, memory_member_remove_after_s=5.0)
@@ -202,7 +206,7 @@ def test_a_founder_that_is_deleted_before_its_first_connection_is_replaced_and_r
 
 
 @pytest.mark.portable
-def test_a_learner_succeeds_a_voter_that_stops_while_another_is_down():
+def test_a_learner_replaces_a_voter_that_stops_while_another_is_down():
     with machines(in_memory=True, spares=1, voters_max=3) as (simulation, hosts):
         leader, stopping, dead = start(simulation, hosts[:3])
         start(simulation, hosts[3:])
@@ -237,8 +241,10 @@ def test_a_restart_frees_the_leases_of_a_peer_that_had_rejoined():
 
 
 @pytest.mark.slow
-def test_a_member_that_is_removed_from_a_quiet_cluster_frees_its_leases():
-    """The leader of a quiet cluster looks at its connections every 30 ticks. This is just before the next time."""
+def test_a_member_that_is_removed_from_an_idle_cluster_frees_its_leases():
+    """The leader of an idle cluster checks its connections every 30 ticks. The removal comes just before the next
+    check.
+    """
     with machines(write_s=0.001, spares=1, voters_max=3) as (simulation, hosts):
         leader, host = start(simulation, hosts)[0], hosts[-1]
         host.errors = []
@@ -256,8 +262,8 @@ def test_a_member_that_is_removed_from_a_quiet_cluster_frees_its_leases():
 
 
 @pytest.mark.slow
-def test_a_founder_rejoins_when_the_cause_of_its_removal_is_forgotten():
-    """The founders of a cluster with ``expect=`` are bound at index 0."""
+def test_an_initial_member_rejoins_when_the_cause_of_its_removal_is_forgotten():
+    """The initial members of a cluster with ``expect=`` are bound at index 0."""
     with machines(start="expect", peers=4, remove_after_s=5.0, trailing_entries=1) as (simulation, hosts):
         *others, host = start(simulation, hosts)
         cluster = DrillCluster(simulation.site)
@@ -314,8 +320,10 @@ def test_a_survivor_answers_hellos_while_it_recovers_the_quorum():
 
 
 @pytest.mark.slow
-def test_a_peer_is_not_stranded_from_the_moment_it_has_a_leader():
-    """That leader may add a member, and be gone again before this peer's next tick."""
+def test_a_peer_stops_being_stranded_as_soon_as_it_has_a_leader():
+    """A stranded peer has been leaderless for long enough to take part in a quorum recovery. The new leader may add a
+    member, and be gone again before this peer's next tick.
+    """
     with machines(start="expect", ephemeral=True, founding_timeout_s=0.5) as (simulation, hosts):
         *_, host = start(simulation, hosts)
         reconnect = cut_off(simulation, host)
@@ -363,8 +371,8 @@ def test_a_voter_that_stops_just_after_its_promotion_gives_up_its_vote():
 
 
 @pytest.mark.slow
-def test_an_earlier_disk_heals_although_the_others_have_moved():
-    """It has only its directory, with their old addresses. They dial it, and refuse it."""
+def test_a_peer_on_an_earlier_disk_recovers_even_though_the_others_have_moved():
+    """It has only its data directory, with their old addresses. They dial it, and refuse it."""
     with machines() as (simulation, hosts):
         *others, host = start(simulation, hosts)
         former, incarnation = host.volume.copy(host.random), host.node.incarnation
@@ -399,8 +407,10 @@ def roll_back(simulation, host, volume):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("delay_ms", [*range(8), 10, 20, 50])
-def test_a_rolled_back_disk_heals_if_its_peer_is_killed_as_it_notices(delay_ms):
-    """The leader's memory is the only evidence until the peer has recorded the rollback, so it must stay the leader."""
+def test_a_rolled_back_peer_recovers_if_it_is_killed_just_as_it_detects_the_rollback(delay_ms):
+    """Until the peer has recorded the rollback, the only evidence is in the leader's memory, so the leader must not
+    change.
+    """
     with machines(write_s=0.01) as (simulation, hosts):
         leader, _, host = start(simulation, hosts)
         former, incarnation, term = host.volume.copy(host.random), host.node.incarnation, leader.node.raft.term
@@ -439,8 +449,8 @@ def test_a_disk_that_was_rolled_back_to_before_the_first_election_does_not_count
 
 
 @pytest.mark.slow
-def test_no_peer_of_a_quiet_cluster_is_stranded():
-    """They skip most of the work of their ticks, for longer than this cluster waits before a recovery."""
+def test_no_peer_in_an_idle_cluster_is_stranded():
+    """Idle peers skip most of the work of a tick, here for longer than the cluster waits before a recovery."""
     with machines(start="expect", ephemeral=True, founding_timeout_s=0.5) as (simulation, hosts):
         start(simulation, hosts)
 
@@ -450,7 +460,7 @@ def test_no_peer_of_a_quiet_cluster_is_stranded():
 @pytest.mark.slow
 @pytest.mark.parametrize("place", [0, -1], ids=["leader", "follower"])
 def test_a_paused_member_rejoins_when_the_cause_of_its_removal_is_forgotten(place):
-    """When it continues, it believes for a moment that it still has a leader."""
+    """When it resumes, it briefly believes that it still has a leader."""
     with machines(peers=4, remove_after_s=5.0, trailing_entries=1) as (simulation, hosts):
         others = start(simulation, hosts)
         host, cluster = others.pop(place), DrillCluster(simulation.site)
@@ -557,8 +567,10 @@ def test_a_disk_with_an_empty_log_rejoins_after_it_was_replaced():
 
 
 @pytest.mark.slow
-def test_a_removed_member_does_not_change_its_mind_while_it_releases_its_leases():
-    """By the time that it has, it has been without a leader for as long as a member that is removed for silence."""
+def test_a_removed_member_stays_out_even_if_releasing_its_leases_is_slow():
+    """By the time they are released, it has been leaderless for as long as a member that was removed for being
+    unreachable, which would rejoin.
+    """
 
     async def hold(process):
         async with process.cluster.store.lease(60):

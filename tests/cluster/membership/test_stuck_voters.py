@@ -84,7 +84,9 @@ def test_writes_resume_after_a_recycle_beside_a_broken_pod(fault, broken, recycl
 
 @pytest.mark.parametrize("broken", [2, slow(0)])
 def test_a_pod_that_was_demoted_for_its_disk_votes_again_only_once_it_can_write(broken):
-    """In an idle cluster, that pod has every entry of an election timeout ago."""
+    """The cluster is idle, so that pod has every entry that existed an election timeout ago, even though its disk
+    hangs.
+    """
     with pods() as (simulation, hosts):
         deleted, remaining = hosts[1], hosts[2 - broken]
         simulation.advance(3.0)

@@ -1,5 +1,6 @@
-"""Rolling upgrades: new commands take effect when every member knows them. A replica that does not know them stops
-before them."""
+"""Rolling upgrades: new commands take effect once every member supports them. A replica that does not support a command
+stops before applying it.
+"""
 
 from __future__ import annotations
 
@@ -129,10 +130,12 @@ async def test_a_new_command_waits_for_the_end_of_a_rolling_upgrade(
 
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("source", ["its log", "its snapshot", "the log of the others", "their snapshot"])
-async def test_an_old_program_that_comes_back_stops(
+async def test_a_peer_that_restarts_with_an_older_state_machine_stops(
     autojump_clock: trio.abc.Clock, tmp_path: Path, source: str
 ) -> None:
-    """It stops before it applies an unknown command, from the log or a snapshot. With the new program, it continues."""
+    """It stops before it applies an unsupported command, whether from the log or a snapshot. It continues when it is
+    restarted with the newer program.
+    """
     async with running(absent="abcd", node_ids="abcd", disks=tmp_path, settings=SMALL) as peers:
         await start_all(peers, Two, "abc")  # d, a founding member, has never come
         if source.startswith("its"):
@@ -161,8 +164,10 @@ async def test_an_old_program_that_comes_back_stops(
         await peers.converge()
 
 
-async def test_a_late_founder_with_a_sufficient_version_takes_part(autojump_clock: trio.abc.Clock) -> None:
-    """The cluster worked without it, and it takes part normally."""
+async def test_an_initial_member_that_starts_late_with_a_recent_enough_version_takes_part(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    """The cluster has already upgraded without it."""
     async with running(absent="abc") as peers:
         await start_all(peers, Two, "ab")
         await reach(peers, 2)
@@ -173,10 +178,10 @@ async def test_a_late_founder_with_a_sufficient_version_takes_part(autojump_cloc
 
 
 @pytest.mark.parametrize("machine", [One(), None])
-async def test_a_newcomer_that_is_too_old_is_refused(
+async def test_a_joiner_with_an_older_state_machine_is_refused(
     autojump_clock: trio.abc.Clock, machine: StateMachine | None
 ) -> None:
-    """It is rejected before it becomes a member, because it would block later upgrades, and stop at once."""
+    """It is refused before it becomes a member, because it would block later upgrades and would stop immediately."""
     async with running(absent="abc") as peers:
         await start_all(peers, Two)
         await peers["a"].propose(b"add")
@@ -192,7 +197,7 @@ async def test_a_newcomer_that_is_too_old_is_refused(
 async def test_a_lost_member_blocks_an_upgrade_until_it_is_removed(
     autojump_clock: trio.abc.Clock, tmp_path: Path
 ) -> None:
-    """It blocks the upgrade, and the doctors of the others explain what to do."""
+    """``doctor()`` on the other members explains what to do."""
     async with running(absent="abc", disks=tmp_path) as peers:
         await start_all(peers, One)
         await peers["c"].propose(b"add")
@@ -213,8 +218,9 @@ async def test_a_lost_member_blocks_an_upgrade_until_it_is_removed(
 
 
 async def test_an_upgrade_outlives_the_leader_that_proposed_it(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
-    """If the command is lost with the leader, the next one proposes it. This also holds if a replica of an older
-    version leads meanwhile."""
+    """If the upgrade command is lost with the leader, the next leader proposes it. This holds even if a replica with an
+    older version leads in between.
+    """
     async with running(absent="abc", disks=tmp_path) as peers:
         await start_all(peers, One)
         await peers["a"].propose(b"add")
@@ -231,8 +237,8 @@ async def test_an_upgrade_outlives_the_leader_that_proposed_it(autojump_clock: t
         await peers.converge()
 
 
-async def test_a_machine_can_be_added_by_a_rolling_restart(autojump_clock, tmp_path):
-    """No member skips a command of the machine: they take effect only after the last member has it."""
+async def test_a_state_machine_can_be_added_by_a_rolling_restart(autojump_clock, tmp_path):
+    """Its commands are accepted only once the last member has it, so no member skips one."""
     async with running(disks=tmp_path, request_timeout_s=2.0) as peers:
         await all_told(peers)
         for node_id, without in (("a", "bc"), ("b", "c")):
@@ -254,8 +260,9 @@ async def test_a_machine_can_be_added_by_a_rolling_restart(autojump_clock, tmp_p
 
 
 async def test_a_premature_command_of_an_older_peer_is_dropped(autojump_clock, tmp_path):
-    """An older peer does not wait for the others to have the machine. The leader drops such a command, and keeps the
-    other commands."""
+    """An older peer does not wait until every member has the state machine. The leader drops its command, but keeps the
+    other commands.
+    """
     async with running(disks=tmp_path, request_timeout_s=2.0) as peers:
         await all_told(peers)
         leader = await peers.leader()
@@ -271,8 +278,10 @@ async def test_a_premature_command_of_an_older_peer_is_dropped(autojump_clock, t
 
 
 @pytest.mark.parametrize("disks", [True, False])
-async def test_a_member_that_comes_back_without_the_machine_stops(autojump_clock, tmp_path, disks):
-    """This happens at each such start, before it skips a command. With the machine, it continues."""
+async def test_a_member_that_restarts_without_the_state_machine_stops(autojump_clock, tmp_path, disks):
+    """It stops at every such start, before it can skip a command. It continues when it is restarted with the state
+    machine.
+    """
     async with running(absent="abc", disks=tmp_path if disks else None) as peers:
         await start_all(peers, One)
         await peers["c"].propose(b"add")
@@ -288,8 +297,8 @@ async def test_a_member_that_comes_back_without_the_machine_stops(autojump_clock
         await peers.converge()
 
 
-async def test_a_tool_without_the_machine_is_refused_the_directory(tmp_path):
-    """Otherwise, a short program without ``machine=`` could write a state that lacks the results of the machine."""
+async def test_a_program_without_the_state_machine_cannot_use_the_data_directory(tmp_path):
+    """Otherwise, a script without ``machine=`` could write a state that lacks the state machine's results."""
     settings = Settings(trailing_entries=1, snapshots_kept=1)
     async with Cluster("a", data_dir=tmp_path, settings=settings, machine=One()) as cluster:
         await cluster.propose(b"add")
@@ -298,10 +307,10 @@ async def test_a_tool_without_the_machine_is_refused_the_directory(tmp_path):
         assert b"2" == await cluster.propose(b"add")
 
 
-async def test_commands_of_replikv_itself_wait_for_the_last_member(
+async def test_replikvs_own_command_version_is_upgraded_only_after_the_last_member(
     autojump_clock: trio.abc.Clock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """While a member runs an older replikv, there is no UPGRADE, and no limits. After its restart, there are."""
+    """While one member runs an older replikv, no UPGRADE command is applied, so limits are not enforced."""
     async with running(absent="abc", disks=tmp_path, keys_max=3) as peers:
         monkeypatch.setattr("replikv.machine.replica.KNOWN_VERSION", 0)
         await peers.start("c")

@@ -102,7 +102,7 @@ async def test_an_operator_can_move_a_vote_but_not_crowd_a_zone(autojump_clock):
 
 @pytest.mark.slow
 async def test_doctor_reports_a_crowded_zone(autojump_clock, tmp_path):
-    """Only once that has lasted for a minute, and only while a third zone could help."""
+    """It does so only after a minute, and only if a third zone could help."""
     async with running("ab", disks=tmp_path, zone="x") as peers:
         for node_id, zone in zip("cd", "yz", strict=True):
             await peers.join(node_id, settings=Settings(zone=zone))

@@ -1,4 +1,4 @@
-"""A new pod waits for old pods that keep crashing, and tells the operator how to get out of that."""
+"""A new pod that is waiting for crash-looping old pods tells the operator how to unblock the rollout."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ WAY_OUT = "scale the Deployment to zero and up again"
     ("has_backup", "outcome", "discount"),
     [(True, "restarts from the latest backup", 15), (False, "restarts empty", None)],
 )
-async def test_the_way_out_works_and_has_the_stated_cost(autojump_clock, tmp_path, has_backup, outcome, discount):
+async def test_the_advice_to_scale_to_zero_works_and_restores_only_backed_up_data(
+    autojump_clock, tmp_path, has_backup, outcome, discount
+):
     async with deployment(tmp_path, backup=tmp_path / "backups" if has_backup else None) as pods:
         await pods.begin()
         await trio.sleep(5)  # until the write is backed up

@@ -52,7 +52,7 @@ async def test_an_empty_member_votes_only_if_it_cannot_have_voted_before(reports
     assert accepts == bootstrap_of("c", reports).accepts(message, admitted_by.__contains__)
 
 
-async def test_the_vote_follows_the_first_members_pre_vote():
+async def test_an_empty_member_accepts_the_first_members_vote_request_after_its_pre_vote():
     bootstrap = bootstrap_of("c", {})
     bootstrap.accepts(request("a", 1, pre_vote=True), lambda _: False)
 

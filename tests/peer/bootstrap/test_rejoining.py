@@ -1,4 +1,4 @@
-"""The rules for staying, joining again and ending, in every situation."""
+"""The rules that decide whether a peer stays in its cluster, rejoins or stops, checked in every situation."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def outcome(decision: Decision) -> object:
 @pytest.mark.portable
 @pytest.mark.parametrize("offset", range(7))  # an odd stride, so that every fact varies within each slice
 def test_each_refusal_has_the_outcome_in_the_table(offset: int) -> None:
-    """The outcome is that of the table, and each row of the table is needed."""
+    """Every row of the table must also match at least one situation."""
     used, conditions = set(), [(row, set(row[1].split())) for row in REFUSALS]
     for situation, recognized, bound in itertools.product(SITUATIONS[offset::7], (False, True), (False, True)):
         facts = {fact if getattr(situation, fact) else f"-{fact}" for fact in FACTS}
@@ -71,8 +71,8 @@ def test_each_refusal_has_the_outcome_in_the_table(offset: int) -> None:
     assert set(REFUSALS) == used
 
 
-def test_no_stranger_moves_a_member_with_a_leader() -> None:
-    """Not by a refusal, a call, or an answer at a given address."""
+def test_an_unrecognized_peer_cannot_make_a_member_with_a_leader_rejoin_or_stop() -> None:
+    """The member ignores its refusals, does not dial it back, and stays even if a configured address leads to it."""
     for situation in SITUATIONS:
         if situation.unused or situation.bootstrapping or situation.leaderless or situation.alone:
             continue
@@ -83,8 +83,8 @@ def test_no_stranger_moves_a_member_with_a_leader() -> None:
         assert None is rejoining.decide_on_other_cluster(situation, "x")
 
 
-def test_only_a_founder_changes_its_cluster_and_only_to_a_given_one() -> None:
-    """With ``join=``, a peer without data believes no caller."""
+def test_only_a_bootstrapping_peer_switches_to_a_cluster_at_a_configured_address() -> None:
+    """An empty peer with ``join=`` never dials back an unrecognized caller."""
     for situation in SITUATIONS:
         assert (situation.bootstrapping and situation.may_join) == bool(
             rejoining.decide_on_existing_cluster(situation, "x")
@@ -93,8 +93,8 @@ def test_only_a_founder_changes_its_cluster_and_only_to_a_given_one() -> None:
             assert not rejoining.should_dial_back(situation, recognized=False)
 
 
-def test_no_removal_for_silence_costs_the_majority() -> None:
-    """For up to five voters that are alive, silent or gone, with disks or without."""
+def test_automatic_removal_of_unreachable_voters_never_loses_the_quorum() -> None:
+    """Covers every mix of up to five live, silent and lost voters, both durable and in-memory."""
     kinds = list(itertools.product((0.0, 5.0, 100.0), (False, True)))
     for count in range(1, 6):
         for chosen in itertools.combinations_with_replacement(kinds, count):
@@ -109,8 +109,10 @@ def test_no_removal_for_silence_costs_the_majority() -> None:
             assert min(1, len(allowed)) == len(removed)
 
 
-def test_a_forgotten_cause_counts_as_silence_only_at_a_start_with_addresses() -> None:
-    """And only if silent members are removed, or the peer may replace itself. Otherwise it counts as a request."""
+def test_a_peer_removed_for_an_unknown_reason_may_rejoin_at_startup() -> None:
+    """It rejoins if it has configured addresses, and either unreachable members are removed automatically or it may
+    replace itself. Otherwise, the removal is treated like one that an operator requested.
+    """
     for each in SITUATIONS:
         joins = (each.expires or each.replaces) and each.may_join and not (each.has_known_leader and each.has_caught_up)
         expected = "joins" if joins else outcome(rejoining.decide_on_removal(each, ""))
@@ -129,7 +131,7 @@ def test_a_forgotten_cause_counts_as_silence_only_at_a_start_with_addresses() ->
         pytest.param("unused leaderless replaces", True, False, id="but not with join="),
     ],
 )
-def test_whom_a_peer_dials_back_after_a_refusal(facts, recognized, dials_back):
+def test_dialing_back_after_a_refusal_depends_on_the_caller_and_the_peers_state(facts, recognized, dials_back):
     situation = Situation(**dict.fromkeys(facts.split(), True))
 
     assert dials_back == rejoining.should_dial_back(situation, recognized=recognized)

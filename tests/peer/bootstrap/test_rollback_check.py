@@ -48,7 +48,7 @@ def response(index, **fields):
         pytest.param([response(9, term=2)], False, id="a response to an earlier leader"),
     ],
 )
-def test_evidence_on_a_follower(messages, is_evidence):
+def test_a_follower_detects_a_disk_rollback_only_if_it_lacks_entries_it_acknowledged(messages, is_evidence):
     check = RollbackCheck(follower())
 
     *earlier, last = [check.inspect(message) is not None for message in messages]
@@ -66,7 +66,7 @@ def test_evidence_on_a_follower(messages, is_evidence):
         pytest.param(response(7, sender="x"), False, id="a peer that is not a member"),
     ],
 )
-def test_evidence_on_a_leader(message, is_evidence):
+def test_a_leader_detects_a_disk_rollback_if_a_follower_acknowledges_an_entry_it_lacks(message, is_evidence):
     raft = follower()
     raft.become_candidate()
     raft.become_leader()

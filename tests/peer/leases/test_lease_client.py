@@ -1,4 +1,4 @@
-"""Lease questions to the leader: they are sent again until they are answered, and each task gets one answer."""
+"""Lease requests to the leader are retried until they are answered, and each task gets exactly one response."""
 
 from __future__ import annotations
 
@@ -62,8 +62,8 @@ def take(lease_client: LeaseClient, *, ticks: int = 0, now: float = 0.0) -> Leas
     return requests
 
 
-async def test_questions_of_one_turn_share_a_frame(lease_client: LeaseClient, askers: Askers) -> None:
-    """Each task gets its own answer, with the time at which the frame was sent."""
+async def test_concurrent_lease_requests_share_a_frame(lease_client: LeaseClient, askers: Askers) -> None:
+    """Each task gets its own response, along with the time at which the frame was sent."""
     await askers.ask(1, 2)
     requests = take(lease_client, now=7.0)
     assert {(1, True), (2, True)} == set(requests.items)
@@ -73,11 +73,12 @@ async def test_questions_of_one_turn_share_a_frame(lease_client: LeaseClient, as
 
 
 @pytest.mark.parametrize("late", [False, True])
-async def test_an_answer_counts_from_when_its_own_question_was_sent(
+async def test_a_response_is_timed_from_the_attempt_that_it_answers(
     lease_client: LeaseClient, askers: Askers, late: bool
 ) -> None:
-    """The answer to an earlier question may still come, and counts from that question. A later answer then changes
-    nothing. Very old questions are dropped."""
+    """A response to an earlier attempt is accepted after a retry, unless that attempt is very old. Any later response
+    is then ignored.
+    """
     await askers.ask(1)
     first = take(lease_client, ticks=1, now=1.0)
     lease_client.tick(3, 2)
@@ -91,8 +92,8 @@ async def test_an_answer_counts_from_when_its_own_question_was_sent(
     assert {1: (2.0, 6000, 6000) if late else (1.0, 5000, 5000)} == await askers.settled()
 
 
-async def test_an_overdue_question_is_asked_again_once_each_time(lease_client: LeaseClient, askers: Askers) -> None:
-    """It is not sent again in each tick, because that would add to the load of a slow leader."""
+async def test_an_overdue_request_is_retried_once_per_timeout(lease_client: LeaseClient, askers: Askers) -> None:
+    """Retrying on every tick would add to the load of a slow leader."""
     await askers.ask(1)
     asked = 0
     for ticks in range(40):
@@ -101,8 +102,7 @@ async def test_an_overdue_question_is_asked_again_once_each_time(lease_client: L
     assert 4 == asked
 
 
-async def test_an_unanswered_lease_is_asked_for_again_when_overdue(lease_client: LeaseClient, askers: Askers) -> None:
-    """A lease without an answer waits until it is overdue, and is then sent again. The others have their answers."""
+async def test_only_the_unanswered_leases_of_a_frame_are_retried(lease_client: LeaseClient, askers: Askers) -> None:
     await askers.ask(1, 2)
     requests = take(lease_client)
     lease_client.handle_responses(LeaseResponses(requests.number, ((2, 5000, 5000),)))
@@ -114,8 +114,8 @@ async def test_an_unanswered_lease_is_asked_for_again_when_overdue(lease_client:
     assert (3.0, 0, 0) == (await askers.settled())[1]
 
 
-async def test_a_cancelled_question_leaves_nothing_behind(lease_client: LeaseClient, askers: Askers) -> None:
-    """If it was not sent yet, it never is. Otherwise its answer is ignored."""
+async def test_a_cancelled_request_is_neither_sent_nor_retried(lease_client: LeaseClient, askers: Askers) -> None:
+    """If it was already sent, its response is ignored."""
     await askers.ask(1, 2)
     askers.scopes[1].cancel()
     await askers.settled()
@@ -128,8 +128,9 @@ async def test_a_cancelled_question_leaves_nothing_behind(lease_client: LeaseCli
     assert lease_client.take(0, 0.0) is None
 
 
-async def test_sent_and_unsent_questions_time_out(lease_client: LeaseClient, askers: Askers) -> None:
-    """Questions end at their deadlines, sent or not. The end of the peer ends all."""
+async def test_sent_and_unsent_requests_fail_at_their_deadline_or_at_shutdown(
+    lease_client: LeaseClient, askers: Askers
+) -> None:
     await askers.ask(1, 2, deadline=5.0)
     take(lease_client)
     await askers.ask(3, deadline=5.0)
@@ -141,8 +142,7 @@ async def test_sent_and_unsent_questions_time_out(lease_client: LeaseClient, ask
 
 
 @pytest.mark.portable
-async def test_frames_are_bounded(lease_client: LeaseClient, askers: Askers) -> None:
-    """If there are more questions, they are sent in several frames."""
+async def test_requests_beyond_the_frame_limit_go_in_another_frame(lease_client: LeaseClient, askers: Askers) -> None:
     await askers.ask(*range(1, REQUESTS_PER_FRAME + 2))
     assert [REQUESTS_PER_FRAME, 1] == [len(take(lease_client).items), len(take(lease_client).items)]
     lease_client.fail_all(unavailable)

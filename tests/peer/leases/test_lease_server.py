@@ -1,5 +1,6 @@
-"""The lease deadlines of a leader, driven by hand: which times it grants, which questions it answers, and which leases
-end."""
+"""The leader's lease server, driven step by step: the TTLs it grants, the requests it answers and the leases it
+revokes.
+"""
 
 from __future__ import annotations
 
@@ -124,7 +125,7 @@ class Leader:
 
 
 def test_an_unrenewed_lease_expires() -> None:
-    """It ends at most some ticks later, never earlier, and its keys are deleted."""
+    """It expires within a few ticks of its deadline, never earlier, and its keys are deleted."""
     leader = Leader()
     lease = leader.grant(keys=3)
     leader.pass_time(TTL_S)
@@ -134,8 +135,7 @@ def test_an_unrenewed_lease_expires() -> None:
     assert 0 == len(leader.replica.keyspace)
 
 
-def test_a_lease_that_is_kept_alive_stays() -> None:
-    """Each question in time is answered with the full time to live."""
+def test_each_timely_renewal_extends_a_lease_by_its_full_ttl() -> None:
     leader = Leader()
     lease = leader.grant()
     for _ in range(20):
@@ -146,7 +146,6 @@ def test_a_lease_that_is_kept_alive_stays() -> None:
 
 
 def test_reading_the_remaining_time_does_not_renew_a_lease() -> None:
-    """A question that only reads the remaining time does not renew the lease."""
     leader = Leader()
     lease = leader.grant()
     leader.tick()
@@ -157,9 +156,8 @@ def test_reading_the_remaining_time_does_not_renew_a_lease() -> None:
     assert set() == leader.leases
 
 
-def test_a_new_leader_grants_full_time() -> None:
-    """This holds for any remaining time, and after each change of the leader. A new leader does not know earlier
-    renewals. Elsewhere, the time to live was lost or reset to 0 (etcd#20273)."""
+def test_a_new_leader_grants_the_full_ttl_to_a_lease_without_a_checkpoint() -> None:
+    """A new leader does not know about earlier renewals. In etcd, the TTL was lost or reset to 0 (etcd#20273)."""
     leader = Leader()
     lease = leader.grant()
     for _ in range(5):
@@ -174,9 +172,10 @@ def test_a_new_leader_grants_full_time() -> None:
 
 
 @pytest.mark.parametrize("gap_s", [STALL_S + 0.1, 3600.0])
-def test_a_stall_neither_counts_nor_restarts_the_ttl(gap_s: float) -> None:
-    """If its process was stopped or its machine slept, unread questions may wait in its sockets. Elsewhere, a stalled
-    leader ended leases (etcd#12528, #15247)."""
+def test_a_leader_stall_neither_consumes_nor_restarts_the_ttl(gap_s: float) -> None:
+    """After its process was paused or its host was suspended, unread renewals may be waiting in its sockets. In etcd, a
+    stalled leader revoked leases (etcd#12528, #15247).
+    """
     leader = Leader()
     lease = leader.grant()
     leader.pass_time(TTL_S - 2.0)
@@ -187,8 +186,8 @@ def test_a_stall_neither_counts_nor_restarts_the_ttl(gap_s: float) -> None:
     assert set() == leader.leases
 
 
-def test_a_leader_that_is_a_little_late_goes_on_counting() -> None:
-    """Ticks that are late by less than an election timeout do not extend the lease of a dead holder for ever."""
+def test_leases_still_expire_if_the_leaders_ticks_are_slightly_late() -> None:
+    """Ticks that are late by less than an election timeout must not keep a dead holder's lease alive forever."""
     leader = Leader()
     leader.grant()
     for _ in range(8):
@@ -197,7 +196,7 @@ def test_a_leader_that_is_a_little_late_goes_on_counting() -> None:
     assert set() == leader.leases
 
 
-def test_a_leader_without_a_quorum_ends_nothing() -> None:
+def test_a_leader_without_a_quorum_revokes_no_leases() -> None:
     leader = Leader()
     lease = leader.grant()
     leader.confirms = False
@@ -210,7 +209,7 @@ def test_a_leader_without_a_quorum_ends_nothing() -> None:
 
 
 def test_a_due_lease_can_be_renewed_until_the_leader_is_confirmed() -> None:
-    """A due lease ends only after a majority has confirmed the leader since, and a question before that renews it."""
+    """A lease is revoked only once a majority has confirmed the leader after the deadline."""
     leader = Leader()
     lease = leader.grant()
     leader.tick()
@@ -225,8 +224,8 @@ def test_a_due_lease_can_be_renewed_until_the_leader_is_confirmed() -> None:
     assert {lease} == leader.leases
 
 
-def test_a_confirmation_counts_from_when_it_was_asked_for() -> None:
-    """If a lease becomes due during a round, it waits for the next one, because the answers may be older."""
+def test_a_lease_that_falls_due_during_a_confirmation_round_waits_for_the_next() -> None:
+    """The responses in the current round may have been sent before the lease's deadline."""
     leader = Leader()
     lease = leader.grant()
     leader.tick()
@@ -245,8 +244,8 @@ def test_a_confirmation_counts_from_when_it_was_asked_for() -> None:
     assert [lease] == leader.log
 
 
-def test_nothing_ends_before_an_entry_of_the_own_term_is_applied() -> None:
-    """Until then, the table of leases may be old."""
+def test_a_leader_revokes_no_leases_until_it_has_applied_an_entry_of_its_term() -> None:
+    """Until then, its lease table may be stale."""
     leader = Leader()
     lease = leader.grant()
     leader.may_revoke = False
@@ -260,8 +259,7 @@ def test_nothing_ends_before_an_entry_of_the_own_term_is_applied() -> None:
 # -- answers -----------------------------------------------------------------------------------------------------------
 
 
-def test_an_answer_needs_a_confirmation_newer_than_its_question() -> None:
-    """A round that began before the question does not count."""
+def test_a_response_waits_for_a_confirmation_round_that_began_after_the_request() -> None:
     leader = Leader()
     lease = leader.grant()
     leader.confirms = False
@@ -281,8 +279,7 @@ def test_an_answer_needs_a_confirmation_newer_than_its_question() -> None:
     assert {first, second, third} == leader.answers.keys()
 
 
-def test_questions_of_one_turn_share_a_confirmation() -> None:
-    """All questions of a turn need one confirmation."""
+def test_requests_in_one_driver_iteration_share_a_confirmation_round() -> None:
     leader = Leader()
     leases = [leader.grant() for _ in range(50)]
     for number, lease in enumerate(leases):
@@ -295,8 +292,8 @@ def test_questions_of_one_turn_share_a_confirmation() -> None:
     assert set(range(50)) == leader.answers.keys()
 
 
-def test_answers_wait_until_committed_entries_are_applied() -> None:
-    """The end of the lease may be among these entries. Then the answer is that the lease does not exist."""
+def test_responses_wait_until_committed_entries_are_applied() -> None:
+    """One of those entries may revoke the lease, in which case the response reports it as missing."""
     leader = Leader()
     lease = leader.grant()
     applied = leader.applied
@@ -309,8 +306,8 @@ def test_answers_wait_until_committed_entries_are_applied() -> None:
     assert {lease: (0, 0)} == leader.answers[number]
 
 
-def test_once_its_end_is_proposed_a_lease_cannot_be_kept_alive() -> None:
-    """It is unknown whether the command will be committed. So there is no answer until it is applied."""
+def test_a_lease_cannot_be_renewed_once_its_revocation_is_proposed() -> None:
+    """The revocation may or may not be committed, so the lease gets no response until it is applied."""
     leader = Leader()
     lease = leader.grant()
     other = leader.grant(ttl_s=60.0)
@@ -323,8 +320,8 @@ def test_once_its_end_is_proposed_a_lease_cannot_be_kept_alive() -> None:
     assert {lease: (0, 0)} == leader.answers[leader.ask(lease)]
 
 
-def test_a_lease_is_renewable_if_its_expiry_was_not_appended() -> None:
-    """If the command was not appended, the lease can be renewed again. Otherwise, its end is proposed again."""
+def test_a_lease_can_be_renewed_if_its_revocation_was_dropped() -> None:
+    """If it is not renewed, the revocation is proposed again."""
     leader = Leader()
     renewed, dead = leader.grant(), leader.grant()
     while not leader.log:
@@ -352,8 +349,8 @@ def test_a_renewal_counts_if_it_arrives_before_a_revocation_is_dropped():
     assert {lease} == leader.leases
 
 
-def test_questions_of_an_earlier_leadership_are_not_answered() -> None:
-    """The confirmation was for another leadership."""
+def test_requests_from_an_earlier_term_are_not_answered() -> None:
+    """A late confirmation of the earlier term does not release them."""
     leader = Leader()
     lease = leader.grant()
     leader.confirms = False
@@ -367,15 +364,15 @@ def test_questions_of_an_earlier_leadership_are_not_answered() -> None:
 
 
 def test_a_lease_that_was_just_granted_can_be_kept_alive() -> None:
-    """Before the first tick after the grant, it has its full time."""
+    """It gets its full TTL even before the first tick after the grant."""
     leader = Leader()
     leader.tick()
     lease = leader.grant()
     assert {lease: (5000, 5000)} == leader.answers[leader.ask(lease)]
 
 
-def test_waiting_questions_are_bounded() -> None:
-    """The number of waiting questions is limited. Dropped ones are sent again by their peers."""
+def test_requests_beyond_the_queue_limit_are_dropped() -> None:
+    """The peers that sent them will retry."""
     leader = Leader()
     lease = leader.grant()
     leader.confirms = False
@@ -387,8 +384,8 @@ def test_waiting_questions_are_bounded() -> None:
     assert leader.ask(lease) in leader.answers
 
 
-def test_questions_that_were_given_up_take_no_room() -> None:
-    """A leader that was disconnected for long answers again when it has a quorum."""
+def test_stale_requests_do_not_count_toward_the_queue_limit() -> None:
+    """A leader that was partitioned for a long time responds again as soon as it has a quorum."""
     leader = Leader()
     lease = leader.grant()
     leader.confirms = False
@@ -403,7 +400,7 @@ def test_questions_that_were_given_up_take_no_room() -> None:
 
 
 def test_a_lease_with_a_chosen_id_is_renewed_and_expires() -> None:
-    """It is renewed by its id, and expires. Leases that were granted before and after it do, too."""
+    """Leases that were granted before and after it also expire."""
     leader = Leader()
     before = leader.grant()
     leader.tick()
@@ -421,8 +418,8 @@ def test_a_lease_with_a_chosen_id_is_renewed_and_expires() -> None:
     assert set() == leader.leases
 
 
-def test_an_id_that_is_chosen_again_has_its_whole_time() -> None:
-    """This holds even if the end of the former lease is applied after the new one was granted."""
+def test_a_lease_that_reuses_an_id_gets_its_full_ttl() -> None:
+    """This holds even if the expiry of the previous lease is applied after the new one was granted."""
     leader = Leader()
     leader.choose(77)
     while not leader.log:
@@ -442,8 +439,8 @@ def test_an_id_that_is_chosen_again_has_its_whole_time() -> None:
 # -- ends of leases ----------------------------------------------------------------------------------------------------
 
 
-def test_a_large_lease_ends_in_several_commands_by_itself() -> None:
-    """The commands for its keys are proposed together, and more follow if keys remain."""
+def test_a_lease_with_many_keys_is_revoked_in_several_commands() -> None:
+    """A batch of commands is proposed at once, and more follow if keys remain."""
     leader = Leader(operations=2)
     leader.grant(keys=2 * REVOKES_PER_LEASE + 7)
     while not leader.log:
@@ -469,7 +466,7 @@ def test_a_new_leader_finishes_pending_revocations() -> None:
 
 
 def test_a_lease_being_revoked_is_reported_as_missing() -> None:
-    """The answer is that the lease does not exist, because no key can be attached to it any more."""
+    """Keys can no longer be attached to it."""
     leader = Leader(operations=2)
     lease = leader.grant(keys=9)
     leader.run(commands.encode_revoke(lease))
@@ -477,7 +474,7 @@ def test_a_lease_being_revoked_is_reported_as_missing() -> None:
 
 
 def test_mass_expiry_is_proposed_in_steps() -> None:
-    """Leases whose end is not proposed yet can still be renewed, and other commands get into the log in between."""
+    """This lets other commands into the log in between, and the remaining leases can still be renewed."""
     leader = Leader()
     for _ in range(2 * DEADLINES_PER_TICK):
         leader.grant()
@@ -489,7 +486,7 @@ def test_mass_expiry_is_proposed_in_steps() -> None:
 
 
 def test_expiries_that_do_not_fit_an_entry_follow_in_the_next() -> None:
-    """The commands for one lease stay together. A lease that waits for the next entry is not renewed any more."""
+    """The commands for one lease stay together. A lease that is waiting for the next entry can no longer be renewed."""
     leader = Leader(operations=1)
     leader.revocations_max = 4
     leases = [leader.grant(keys=3) for _ in range(4)]
@@ -505,8 +502,7 @@ def test_expiries_that_do_not_fit_an_entry_follow_in_the_next() -> None:
     assert set(leases[:2]) == leader.leases
 
 
-def test_uncommitted_expiries_cost_nothing_per_tick() -> None:
-    """If nothing is committed, ticks do not become longer."""
+def test_a_backlog_of_uncommitted_revocations_does_not_slow_down_ticks() -> None:
     leader = Leader()
     for _ in range(5 * DEADLINES_PER_TICK):
         leader.grant()
@@ -533,8 +529,8 @@ def test_uncommitted_expiries_cost_nothing_per_tick() -> None:
     assert {} == leader.lease_server._proposed
 
 
-def test_leases_that_come_and_go_leave_nothing_behind() -> None:
-    """If leases are granted for days and revoked at once, their deadlines do not accumulate."""
+def test_deadlines_of_revoked_leases_do_not_accumulate() -> None:
+    """Each lease is granted for a day and revoked immediately."""
     leader = Leader()
     for _ in range(200):
         for _ in range(10):
@@ -546,8 +542,7 @@ def test_leases_that_come_and_go_leave_nothing_behind() -> None:
 
 @pytest.mark.slow
 @pytest.mark.posix("needs a CPU clock finer than the 15.6 ms of Windows")
-def test_ten_thousand_leases_cost_little() -> None:
-    """If all are renewed one by one, a tick takes much less time than to go through all of them."""
+def test_a_tick_with_ten_thousand_renewed_leases_is_cheaper_than_a_full_scan() -> None:
     leader = Leader()
     leases = [leader.grant() for _ in range(10_000)]
     leader.tick()
@@ -660,8 +655,7 @@ Promise.TestCase.settings = settings(max_examples=100, stateful_step_count=50)
 TestPromise = Promise.TestCase
 
 
-def test_server_and_machine_agree_on_a_missing_lease() -> None:
-    """The machine rejects commands for a lease that does not exist for the lease server."""
+def test_the_state_machine_rejects_a_put_on_a_lease_that_the_server_expired() -> None:
     leader = Leader()
     lease = leader.grant()
     leader.pass_time(TTL_S + 1.0)

@@ -1,4 +1,4 @@
-"""Who may talk to a peer: clusters, node ids, and the incarnations that are bound to them."""
+"""Which peers may connect, based on their cluster id, their node id and the incarnation that is bound to it."""
 
 from __future__ import annotations
 
@@ -56,8 +56,8 @@ def word(reason: str | None) -> str | None:
     return None if reason is None else reason.partition(":")[0]
 
 
-def test_every_first_start_computes_the_same_cluster_id() -> None:
-    """From the ids in any order and the name: and no two different lists run together."""
+def test_the_cluster_id_depends_on_the_node_ids_and_name_but_not_their_order() -> None:
+    """Different inputs that concatenate to the same string get different ids."""
     assert cluster_id_of("abc", "x") == cluster_id_of("cab", "x")
     different = [("abc", ""), ("ab", ""), ("ab", "c"), ("abcd", ""), (["ab", "c"], ""), (["a", "bc"], ""), ([], "abc")]
     assert len(different) == len({cluster_id_of(ids, name) for ids, name in different})
@@ -74,13 +74,12 @@ def test_every_first_start_computes_the_same_cluster_id() -> None:
         (hello("a", "a2"), Refused.NODE_ID),
     ],
 )
-def test_strangers_and_doubles_are_refused(told: Hello, refused: Refused | None) -> None:
-    """The first word of the refusal says which it is, for whoever is refused to act on."""
+def test_non_members_other_clusters_and_duplicate_node_ids_are_refused(told: Hello, refused: Refused | None) -> None:
+    """Each refusal starts with a code that the refused peer can act on."""
     assert refused == word(Admission(US, membership()).admit(told))
 
 
-def test_refusals_name_both_sides_and_give_advice() -> None:
-    """Both sides are named, and what to look at."""
+def test_refusals_explain_the_cause_or_the_fix() -> None:
     admission = Admission(US, membership())
     assert "check members=, Settings.cluster_name" in str(admission.admit(hello(cluster_id="other")))
     assert "reached itself" in str(admission.admit(hello("a", "a1")))
@@ -90,7 +89,7 @@ def test_refusals_name_both_sides_and_give_advice() -> None:
 
 @pytest.mark.parametrize(("bound", "refused"), [(0, Refused.REMOVED), (9, Refused.REMOVED), (10, None)])
 def test_a_former_member_is_refused(bound: int, refused: Refused | None) -> None:
-    """Unless it became one later than we know of: then it is we who lag behind."""
+    """A peer that joined after our applied index is admitted, because our own membership may be stale."""
     admission = Admission(US, membership(), 9)
     assert refused == word(admission.admit(hello("d", "d1", bound=bound)))
     admission.applied_index = 10
@@ -104,7 +103,7 @@ def test_a_former_member_is_refused(bound: int, refused: Refused | None) -> None
 def test_an_unbound_member_claims_the_index_of_its_first_snapshot(
     applied_index: int, bindings: dict[str, tuple[str, int]], bound: int
 ) -> None:
-    """Unbound, it was a member as of the snapshot that it begins with; others may not know that yet."""
+    """It was a member as of that snapshot, which other peers may not know yet."""
     assert bound == Admission(US, membership(**bindings), applied_index).hello().bound_index
 
 
@@ -115,7 +114,7 @@ def test_a_replaced_peer_is_refused_even_if_its_snapshot_is_newer_than_its_repla
 
 
 def test_a_peer_outside_its_first_membership_claims_no_index() -> None:
-    """There is no index as of which it would be a member."""
+    """There is no index at which it is known to have been a member."""
     others = Membership.of_voters({"b": "host-b:1"})
     assert Admission(US, others, 7).hello().bound_index == 0
 
@@ -132,8 +131,9 @@ def test_a_peer_outside_its_first_membership_claims_no_index() -> None:
         (("b1", 5), hello(incarnation="b2", bound=6), None),
     ],
 )
-def test_the_bound_incarnation_counts(binding: tuple[str, int], told: Hello, refused: Refused | None) -> None:
-    """Of two claims the one bound at the higher index is newer."""
+def test_another_incarnation_is_refused_unless_it_was_bound_at_a_higher_index(
+    binding: tuple[str, int], told: Hello, refused: Refused | None
+) -> None:
     assert refused == word(Admission(US, membership(b=binding)).admit(told))
 
 
@@ -160,7 +160,7 @@ def binding(index: int, incarnation: str) -> Entry:
 def test_an_appended_binding_bars_only_peers_without_a_committed_one(
     applied: tuple[str, int], logged: tuple[str, int], told: Hello, refused: Refused | None
 ) -> None:
-    """Votes are cast before the log is applied, so a first binding counts at once."""
+    """Votes are cast before the log is applied, so a node id's first binding takes effect immediately."""
     admission = Admission(US, membership(b=applied))
     admission.record_entry(binding(logged[1], logged[0]))
     assert refused == word(admission.admit(told))
@@ -168,7 +168,7 @@ def test_an_appended_binding_bars_only_peers_without_a_committed_one(
 
 @pytest.mark.parametrize(("incarnation", "refused"), [("b1", None), ("b2", Refused.INCARNATION)])
 async def test_a_peer_that_starts_knows_the_bindings_in_its_log(incarnation: str, refused: Refused | None) -> None:
-    """None of it is applied yet, and the snapshot before it says nothing of them."""
+    """The bindings are neither applied yet nor in the snapshot."""
     storage = VolatileStorage()
     storage.initialize(US, SnapshotMetadata(0, 0, membership()))
     storage.image.append([Entry(1, 1, b""), binding(2, "b1"), Entry(3, 1, b"")])
@@ -186,8 +186,10 @@ async def test_a_peer_that_starts_knows_the_bindings_in_its_log(incarnation: str
         (hello(incarnation="b2", bound=6), ("b3", 7), False),
     ],
 )
-def test_a_later_binding_overrides_an_admission(told: Hello, logged: tuple[str, int], is_superseded: bool) -> None:
-    """By a binding of another incarnation, unless the peer has a committed one."""
+def test_an_admitted_peer_is_superseded_when_another_incarnation_is_bound(
+    told: Hello, logged: tuple[str, int], is_superseded: bool
+) -> None:
+    """This does not apply if the peer has a committed binding of its own."""
     admission = Admission(US, membership())
     assert not admission.is_superseded("b")
     assert admission.admit(told) is None
@@ -207,15 +209,15 @@ def test_another_origin_is_refused_even_with_a_bound_incarnation() -> None:
 
 
 def test_the_first_incarnation_seen_counts_until_one_is_bound() -> None:
-    """A peer that loses its disk that early must not come back as another, either."""
+    """Even a peer that loses its disk before it is bound must not return with a different incarnation."""
     admission = Admission(US, membership())
     assert admission.admit(hello(incarnation="b1")) is None
     assert Refused.INCARNATION == word(admission.admit(hello(incarnation="b2")))
     assert admission.admit(hello(incarnation="b1")) is None
 
 
-def test_a_new_process_of_an_admitted_peer_is_detected() -> None:
-    """Told before it is admitted, so that what the other has open can be closed."""
+def test_a_new_incarnation_of_an_admitted_peer_is_detected() -> None:
+    """This is known before admission, so that the old incarnation's connections can be closed."""
     admission = Admission(US, membership())
     assert not admission.replaces(hello())
     assert admission.admit(hello()) is None
@@ -224,14 +226,14 @@ def test_a_new_process_of_an_admitted_peer_is_detected() -> None:
 
 
 def test_a_refused_peer_is_not_remembered() -> None:
-    """A stranger's claim must not keep the right one out."""
+    """Otherwise, a peer from another cluster could lock out the real member."""
     admission = Admission(US, membership())
     assert admission.admit(hello(incarnation="stranger", cluster_id="other")) is not None
     assert admission.admit(hello(incarnation="b1")) is None
 
 
-def test_read_leases_need_matching_promises_from_all_members() -> None:
-    """One member that votes earlier than this peer counts on ends leases on reads, until it says otherwise."""
+def test_read_leases_require_the_same_vote_lease_on_all_members() -> None:
+    """One member with a shorter vote lease, or none, disables read leases until it announces a matching one."""
     admission = Admission(US, membership(), attributes={LEASE: "1.0"})
     for told, alike in (("1.0", True), ("0.5", False)):
         assert admission.admit(hello("b", "b1", lease=told)) is None
@@ -245,7 +247,7 @@ def test_read_leases_need_matching_promises_from_all_members() -> None:
 
 
 def test_only_unbound_members_with_a_known_incarnation_are_bound() -> None:
-    """Members that have told theirs and have none bound, ourselves included; nobody who is no member."""
+    """This includes the local peer, and excludes non-members."""
     admission = Admission(US, membership())
     admission.admit(hello("b", "b1"))
     admission.admit(hello("d", "d1"))
@@ -293,7 +295,7 @@ BOUND = MemberRecord("host-b:1", "b1", 5, {"version": "1", "zone": "z"})
     ],
 )
 def test_changed_member_attributes_are_recorded(record: MemberRecord, told: Hello, expected: dict[str, Any]) -> None:
-    """Only what differs, in one change; nothing when nothing does."""
+    """A single change contains only the fields that differ. If none differ, there is no change."""
     admission = Admission(US, membership(a=("a1", 5)).with_records({"b": record}))
     assert admission.admit(told) is None
     change = MembershipChange((MemberChange(ChangeKind.UPDATE, "b", **expected),)) if expected else None
@@ -301,7 +303,6 @@ def test_changed_member_attributes_are_recorded(record: MemberRecord, told: Hell
 
 
 def test_the_leader_records_its_own_attributes() -> None:
-    """The leader is a member, too."""
     admission = Admission(US, membership(a=("a1", 5)), attributes={"zone": "z"})
     assert (
         MembershipChange((MemberChange(ChangeKind.UPDATE, "a", "host-a:1", attributes={"zone": "z"}),))
@@ -323,8 +324,8 @@ def named(node_id: str) -> Membership:
 
 
 @pytest.mark.parametrize("bound_before", [True, False])
-def test_a_removed_member_is_forgotten(bound_before: bool) -> None:
-    """The node id is free: named again, it is whoever comes first, with whatever data directory."""
+def test_the_node_id_of_a_removed_member_can_be_reused_by_a_new_incarnation(bound_before: bool) -> None:
+    """Once the id is added again, it belongs to the first incarnation that connects."""
     admission = Admission(US, membership())
     admission.admit(hello(incarnation="b1", address="host-b:9"))
     if bound_before:
@@ -341,8 +342,8 @@ def test_a_removed_member_is_forgotten(bound_before: bool) -> None:
     assert Refused.INCARNATION == word(admission.admit(hello(incarnation="b1", bound=5)))
 
 
-def test_a_binding_logged_after_a_removal_counts() -> None:
-    """A follower may have both in its log, and apply the removal before it knows the other to be committed."""
+def test_applying_a_removal_keeps_a_later_binding_in_the_log() -> None:
+    """A follower may have both entries, and apply the removal before it knows that the binding is committed."""
     admission = Admission(US, membership(b=("b1", 5)))
     admission.record_entry(binding(8, "b2"))
     admission.applied_index = 7
@@ -354,7 +355,7 @@ def test_a_binding_logged_after_a_removal_counts() -> None:
     ("bindings", "bound"), [({}, 0), ({"a": ("a1", 7)}, 7), ({"a": ("other", 7)}, 0), ({"b": ("b1", 7)}, 0)]
 )
 def test_the_hello_has_the_index_of_its_binding(bindings: dict[str, tuple[str, int]], bound: int) -> None:
-    """Only if it is this incarnation that is bound."""
+    """The index is 0 unless this peer's own incarnation is the bound one."""
     told = Admission(US, membership(**bindings)).hello()
     assert ("cluster", "a", "a1", bound, "host-a:1") == (
         told.cluster_id,
@@ -365,8 +366,8 @@ def test_the_hello_has_the_index_of_its_binding(bindings: dict[str, tuple[str, i
     )
 
 
-def test_admitted_unknown_node_ids_are_bounded() -> None:
-    """Whoever claims to be newer than our log is admitted, and forgotten when more of them come."""
+def test_the_number_of_remembered_non_members_is_bounded() -> None:
+    """Any peer that claims to have joined after our applied index is admitted."""
     admission = Admission(US, membership())
     for number in range(1000):
         assert admission.admit(hello(f"x{number}", "x1", bound=1 << 60)) is None

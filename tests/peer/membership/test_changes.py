@@ -1,4 +1,4 @@
-"""Changes on request: what a request asks for, when it is done already, and when it makes no sense."""
+"""Requested membership changes: which are already fulfilled, which are invalid, and what is proposed."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ JOINT = Membership(
     ],
 )
 def test_a_request_is_fulfilled_when_its_target_state_holds(changes: list[MemberChange], expected: bool) -> None:
-    """So it is fulfilled where all of that is so already, and it may be asked again; never half-way through."""
+    """This makes requests idempotent. No request is fulfilled in a joint configuration."""
     assert expected == fulfilled(MEMBERSHIP, changes)
     assert not fulfilled(JOINT, changes)
 
@@ -70,7 +70,6 @@ def test_a_request_is_fulfilled_when_its_target_state_holds(changes: list[Member
     ],
 )
 def test_invalid_changes_are_refused_with_advice(changes: list[MemberChange], match: str) -> None:
-    """Is said in words, with what to do instead."""
     assert match in str(validation_error(MEMBERSHIP, changes))
 
 
@@ -88,7 +87,6 @@ def test_invalid_changes_are_refused_with_advice(changes: list[MemberChange], ma
     ],
 )
 def test_valid_changes_may_be_proposed(changes: list[MemberChange]) -> None:
-    """Everything else."""
     assert validation_error(MEMBERSHIP, changes) is None
 
 
@@ -116,5 +114,4 @@ def test_valid_changes_may_be_proposed(changes: list[MemberChange]) -> None:
 def test_a_promotion_clears_permanent_learner_and_keeps_other_attributes(
     asked: MemberChange, proposed: MemberChange
 ) -> None:
-    """Who is made a voter by name is no learner for good any more, and what members told of themselves stays."""
     assert (proposed,) == with_final_attributes(MEMBERSHIP, [asked])

@@ -1,4 +1,4 @@
-"""Requests and answers on the wire: what goes in comes out, and whatever else comes is refused as malformed."""
+"""Membership requests and responses round-trip on the wire, and malformed frames are rejected."""
 
 from __future__ import annotations
 
@@ -58,22 +58,20 @@ plain = st.recursive(
 @pytest.mark.portable
 @given(requests)
 def test_a_request_round_trips(request: Request) -> None:
-    """Each kind of it, with everything that it has."""
     frame = encode_request(request)
     assert is_request(frame)
     assert request == decode_request(frame)
 
 
 @given(answers)
-def test_an_answer_round_trips(answer: Answer) -> None:
-    """And is no request."""
+def test_a_response_round_trips_and_is_not_mistaken_for_a_request(answer: Answer) -> None:
     frame = encode_answer(answer)
     assert not is_request(frame)
     assert answer == decode_answer(frame)
 
 
 def test_the_wire_format_is_fixed() -> None:
-    """Peers of two versions talk to each other: what is on the wire stays."""
+    """Peers that run different releases must understand each other."""
     change = MemberChange(ChangeKind.ADD_VOTER, "d", address="x:1")
     assert encode_request(ChangeRequest((change,), forced=True)) == (
         b'A{"changes":[{"address":"x:1","kind":"add-voter","node_id":"d"}],"forced":true,"kind":"change",'
@@ -98,16 +96,16 @@ def decode_all(frame: bytes) -> None:
 
 
 @given(st.binary(max_size=100))
-def test_any_bytes_are_refused(body: bytes) -> None:
-    """With the one error, whatever they are."""
+def test_random_bytes_raise_only_malformed_frame_error(body: bytes) -> None:
     for head in (b"", b"A", b"B"):
         decode_all(head + body)
 
 
 @pytest.mark.portable
 @given(st.sampled_from(["change", "join", "compare", "accepted", "denied", "other", 1, None]), plain, st.data())
-def test_any_json_is_refused_or_of_the_right_types(kind: Any, value: Any, data: st.DataObject) -> None:
-    """What is taken for a request can be encoded again, and is the same: no field is of another type."""
+def test_arbitrary_json_is_rejected_or_decodes_to_a_request_that_round_trips(
+    kind: Any, value: Any, data: st.DataObject
+) -> None:
     names = ["node_id", "incarnation", "address", "cluster_id", "attributes", "changes", "forced", "repeated"]
     names += ["index", "denial", "reason"]
     fields = {name: data.draw(plain | st.just(value)) for name in data.draw(st.sets(st.sampled_from(names)))}
@@ -122,8 +120,9 @@ def test_any_json_is_refused_or_of_the_right_types(kind: Any, value: Any, data: 
 
 @pytest.mark.portable
 @given(requests, st.data())
-def test_a_cut_or_changed_frame_is_refused_or_parses(request: Request, data: st.DataObject) -> None:
-    """No exception but the one."""
+def test_a_truncated_or_corrupted_frame_raises_only_malformed_frame_error(
+    request: Request, data: st.DataObject
+) -> None:
     frame = bytearray(encode_request(request))
     decode_all(bytes(frame[: data.draw(st.integers(0, len(frame)))]))
     frame[data.draw(st.integers(0, len(frame) - 1))] = data.draw(st.integers(0, 255))
@@ -187,7 +186,7 @@ def change(**fields: Any) -> bytes:
     ],
 )
 def test_a_malformed_request_is_refused(frame: bytes) -> None:
-    """A field that is missing, too many, or of another type; text that cannot be written; more than the limit."""
+    """Covers missing, extra and mistyped fields, text that cannot be encoded, and values that exceed a limit."""
     with pytest.raises(MalformedFrameError):
         decode_request(frame)
 
@@ -209,7 +208,6 @@ def test_a_malformed_request_is_refused(frame: bytes) -> None:
         b'B{"kind":"join","reason":"x"}',
     ],
 )
-def test_a_malformed_answer_is_refused(frame: bytes) -> None:
-    """As in a request."""
+def test_a_malformed_response_is_refused(frame: bytes) -> None:
     with pytest.raises(MalformedFrameError):
         decode_answer(frame)

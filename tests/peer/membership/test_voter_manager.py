@@ -1,4 +1,4 @@
-"""What a leader does for the membership by itself, on a core that is driven by hand."""
+"""The membership changes that a leader makes automatically, on a Raft core that the test drives step by step."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ class Leader:
 
 
 def test_a_live_caught_up_learner_is_promoted() -> None:
-    """Once this leader has heard of everybody, and in one change."""
+    """The leader waits until it has heard from every member, and then promotes the learners in a single change."""
     leader = Leader()
     leader.tick(hear="bcd")
     assert [] == leader.proposed
@@ -104,7 +104,7 @@ def test_a_live_caught_up_learner_is_promoted() -> None:
 
 
 def test_a_new_leader_waits_for_silent_members() -> None:
-    """For an election timeout: until then, who is silent may be there."""
+    """It waits for one election timeout, because until then a silent member may still be alive."""
     leader = Leader()
     leader.tick(ELECTION, hear="bc")
     assert [] == leader.proposed
@@ -113,7 +113,7 @@ def test_a_new_leader_waits_for_silent_members() -> None:
 
 
 def test_nothing_is_proposed_while_a_change_is_under_way() -> None:
-    """One at a time (thesis 4.3); and what has come of it is looked at again."""
+    """Only one change is in progress at a time (thesis 4.3). The leader then plans again from the result."""
     leader = Leader()
     leader.tick(ELECTION + 1, hear="bc")
     leader.tick(5)  # joint, and nobody but this leader has the end of it
@@ -136,7 +136,7 @@ def test_nothing_is_proposed_while_a_change_is_under_way() -> None:
 def test_eligible_learners_in_zones_with_the_fewest_voters_are_promoted(
     attributes: dict[str, dict[str, str]], silent: str, expected: str
 ) -> None:
-    """Those that are willing and there, where fewest vote."""
+    """Permanent learners and silent learners are not eligible."""
     leader = Leader(attributes=attributes)
     leader.tick(ELECTION + 1, hear="".join(sorted({*"bcd"} - {*silent})))
     (change,) = leader.proposed
@@ -144,7 +144,7 @@ def test_eligible_learners_in_zones_with_the_fewest_voters_are_promoted(
 
 
 def test_member_records_are_updated_before_roles() -> None:
-    """An address that nobody can dial would keep its member from catching up; and a zone decides who votes."""
+    """A stale address would keep the member from catching up, and its zone affects whether it should vote."""
     leader = Leader()
     leader.admission.admit(
         Hello(
@@ -163,8 +163,10 @@ def test_member_records_are_updated_before_roles() -> None:
 
 
 @pytest.mark.parametrize(("heard_ago", "silent_s"), [(0, 0.0), (3, 1.5), (None, 5.0)])
-def test_silence_counts_from_the_last_frame(heard_ago: int | None, silent_s: float) -> None:
-    """Of one that was never heard, or not since, from when this leader began: before, it heard of its leader alone."""
+def test_a_members_silence_is_measured_from_its_last_frame_or_from_the_election(
+    heard_ago: int | None, silent_s: float
+) -> None:
+    """Earlier silence means nothing, because a follower hears only from its leader."""
     leader = Leader()
     leader.voter_manager.last_contact["b"] = 3  # long before it led
     leader.tick()
@@ -176,8 +178,8 @@ def test_silence_counts_from_the_last_frame(heard_ago: int | None, silent_s: flo
     assert 0.0 == leader.standing("a")["silent_s"]
 
 
-def test_a_new_leadership_resets_liveness() -> None:
-    """Until an election timeout has passed again it cannot tell who is there."""
+def test_a_reelected_leader_resets_its_liveness_tracking() -> None:
+    """It needs another election timeout before it can tell which members are alive."""
     leader = Leader()
     leader.tick(3 * ELECTION)
     assert leader.voter_manager.settled
@@ -193,7 +195,9 @@ def test_a_new_leadership_resets_liveness() -> None:
 
 
 def test_a_member_at_most_an_election_timeout_behind_is_caught_up() -> None:
-    """It has what the log held an election timeout ago; the very end of the log nobody ever has under load."""
+    """It must have the entries that the leader had one election timeout ago. Under load, no follower ever has the whole
+    log.
+    """
     leader = Leader("b")
     leader.tick(hear="b")
     for _ in range(ELECTION):
@@ -211,8 +215,8 @@ def test_a_member_at_most_an_election_timeout_behind_is_caught_up() -> None:
     assert not leader.standing("b")["caught_up"]
 
 
-def test_a_new_leadership_resets_the_catch_up_index() -> None:
-    """It may be far behind what holds by now: a new leader asks for all that it has, until it has led long enough."""
+def test_a_reelected_leader_resets_the_catch_up_index() -> None:
+    """The index from its earlier term may be far behind, so at first a member needs the leader's whole log."""
     leader = Leader("b", {"b": {LEARNER: ""}})
     leader.tick(2 * ELECTION, hear="b")
     held = leader.node.raft.log.last_index()
@@ -229,8 +233,8 @@ def test_a_new_leadership_resets_the_catch_up_index() -> None:
     assert not leader.standing("b")["caught_up"]
 
 
-def test_a_probed_member_is_not_caught_up() -> None:
-    """It had everything, and its connection broke: whether anybody is there is to be found out first."""
+def test_a_member_reported_as_unreachable_is_not_caught_up() -> None:
+    """It has every entry, but its connection broke, so the leader has to probe it first."""
     leader = Leader("b", {"b": {LEARNER: ""}})
     leader.tick(2 * ELECTION, hear="b")
     assert leader.standing("b")["caught_up"]
@@ -241,21 +245,22 @@ def test_a_probed_member_is_not_caught_up() -> None:
 
 
 def test_a_member_that_never_answered_is_not_caught_up() -> None:
-    """What it has is not known."""
+    """The leader does not know which entries it has."""
     leader = Leader()
     leader.tick(2 * ELECTION, hear="b")
     assert [False, True] == [leader.standing(node_id)["caught_up"] for node_id in "cb"]
 
 
 def test_a_change_that_would_cost_the_quorum_is_refused() -> None:
-    """The words are those of :func:`quorum_risk`, about the standings of now."""
+    """The reason comes from :func:`quorum_risk`, applied to the members' current states."""
     leader = Leader()
     leader.tick(3 * ELECTION, hear="b")
     assert leader.voter_manager.quorum_risk("ab") is None
     assert "c cannot be reached" in str(leader.voter_manager.quorum_risk("ac"))
 
 
-def test_a_pod_takes_an_unheard_member_for_a_pod_before_its_own_attributes_are_recorded():
+def test_an_ephemeral_leader_presumes_members_without_recorded_attributes_are_ephemeral():
+    """This holds even before the leader's own attributes are recorded."""
     leader = Leader("b")
     admission = Admission(Identity("cluster", "a", "a1", "m-a", "m-a"), leader.membership, 0, {EPHEMERAL: "yes"})
 

@@ -1,4 +1,4 @@
-"""Who should vote, and which changes of voters would cost the quorum."""
+"""Which members should vote, and which voter changes would lose the quorum."""
 
 from __future__ import annotations
 
@@ -75,8 +75,7 @@ C_GONE = (voter("a"), voter("b"), voter("c", 30.0))
         ),
     ],
 )
-def test_voters_grow_up_to_the_maximum(states: Sequence[MemberState], changes: str) -> None:
-    """Whoever is alive, caught up and willing votes while there is room."""
+def test_live_caught_up_learners_are_promoted_up_to_voters_max(states: Sequence[MemberState], changes: str) -> None:
     assert changes == proposed(states)
 
 
@@ -115,7 +114,7 @@ def test_voters_grow_up_to_the_maximum(states: Sequence[MemberState], changes: s
     ],
 )
 def test_voters_that_are_gone_are_replaced(states: Sequence[MemberState], changes: str) -> None:
-    """One for one, by who could vote, with never fewer voters than before."""
+    """Each is swapped for an eligible learner, so the number of voters does not drop."""
     assert changes == proposed(states, voters_max=3)
 
 
@@ -184,12 +183,12 @@ def test_replacing_and_growing_are_one_change() -> None:
     ],
 )
 def test_without_a_quorum_nothing_is_proposed(states: Sequence[MemberState]) -> None:
-    """It could not be committed, and must not be what is committed first when the others come back."""
+    """The change could not be committed now, and must not be the first thing committed when the other voters return."""
     assert not proposed(states)
 
 
 def test_a_live_voter_never_counts_as_gone() -> None:
-    """Also where the settings contradict each other."""
+    """This holds even if ``replace_after_s`` is shorter than ``alive_within_s``."""
     states = (voter("a"), voter("b"), voter("c", 0.5), learner("d"))
     assert () == plan_role_changes(states, voters_max=3, replace_after_s=0.1, alive_within_s=1.0)
 
@@ -246,7 +245,7 @@ def test_a_live_voter_never_counts_as_gone() -> None:
     ],
 )
 def test_voters_are_spread_over_the_zones(states: Sequence[MemberState], voters_max: int, changes: str) -> None:
-    """The zone with the fewest voters has the next one, so that the loss of a zone costs as few as possible."""
+    """The next vote goes to the zone with the fewest voters, so that losing a zone loses as few votes as possible."""
     assert changes == proposed(states, voters_max=voters_max)
 
 
@@ -334,7 +333,7 @@ def test_voters_are_spread_over_the_zones(states: Sequence[MemberState], voters_
 def test_a_change_that_would_cost_the_quorum_is_refused(
     states: Sequence[MemberState], voters_after: str, expected: str | None
 ) -> None:
-    """In a sentence that says which members are down, how many must be alive, and what to do."""
+    """The message says which members are down, how many must be alive, and what to do."""
     assert expected == quorum_risk(states, voters_after, alive_within_s=ALIVE_WITHIN_S)
 
 
@@ -389,7 +388,7 @@ WITHOUT_THREE_ZONES = clusters([""]) | clusters(["1", "2"])
 @pytest.mark.portable
 @given(WITHOUT_THREE_ZONES, VOTERS_MAX)
 def test_the_number_of_voters_stays_within_bounds(states: list[MemberState], voters_max: int) -> None:
-    """Voters never become fewer, but for one of an even number, nor more than the maximum, unless there were more."""
+    """An even number may shrink by one, and an odd number never shrinks. It never grows beyond ``voters_max``."""
     before = voters_of(states)
     changes = changes_of(states, voters_max)
     after = voters_of(changed(states, changes)) if changes else before
@@ -399,7 +398,7 @@ def test_the_number_of_voters_stays_within_bounds(states: list[MemberState], vot
 @pytest.mark.portable
 @given(clusters(), VOTERS_MAX)
 def test_role_changes_converge(states: list[MemberState], voters_max: int) -> None:
-    """After the changes there is nothing more to do: votes are not passed on in circles."""
+    """Planning again after the changes yields nothing, so roles do not flap."""
     changes = changes_of(states, voters_max)
     if changes:
         assert () == changes_of(changed(states, changes), voters_max)
@@ -408,7 +407,7 @@ def test_role_changes_converge(states: list[MemberState], voters_max: int) -> No
 @pytest.mark.portable
 @given(clusters(), VOTERS_MAX)
 def test_role_changes_keep_a_live_majority(states: list[MemberState], voters_max: int) -> None:
-    """A majority of the voters before and of those after is alive, whenever something is proposed."""
+    """Whenever a change is proposed, both the old and the new voters have a live majority."""
     changes = changes_of(states, voters_max)
     if changes:
         after = voters_of(changed(states, changes))
@@ -421,7 +420,9 @@ def test_role_changes_keep_a_live_majority(states: list[MemberState], voters_max
 def test_only_eligible_learners_are_promoted_and_only_gone_voters_demoted(
     states: list[MemberState], voters_max: int
 ) -> None:
-    """Promoted is who is willing, alive and caught up; demoted is a voter that was silent for long."""
+    """An eligible learner is promotable, alive and caught up. At most one silent voter is demoted before
+    ``replace_after_s``.
+    """
     early = 0
     known = {standing.node_id: standing for standing in states}
     for change in changes_of(states, voters_max):
@@ -444,7 +445,6 @@ def test_only_eligible_learners_are_promoted_and_only_gone_voters_demoted(
 def test_the_order_of_the_members_makes_no_difference(
     states: list[MemberState], voters_max: int, order: random.Random
 ) -> None:
-    """The same members get the same roles, however they are listed."""
     shuffled = list(states)
     order.shuffle(shuffled)
     assert changes_of(states, voters_max) == changes_of(shuffled, voters_max)
@@ -452,7 +452,7 @@ def test_the_order_of_the_members_makes_no_difference(
 
 @given(WITHOUT_THREE_ZONES, VOTERS_MAX)
 def test_eligible_learners_fill_every_vacancy(states: list[MemberState], voters_max: int) -> None:
-    """While a quorum lives, a candidate is left over only if no voter is gone and there is no room."""
+    """With a live quorum, an eligible learner is left over only if ``voters_max`` is reached and no voter is lost."""
     if quorum_risk(states, voters_of(states), alive_within_s=ALIVE_WITHIN_S) is not None:
         return
     changes = changes_of(states, voters_max)

@@ -94,7 +94,7 @@ def membership_of(states: Sequence[MemberState]) -> Membership:
         pytest.param("x1 x2 x3:old y1 z1", "y2:old", 5, "+y2 -x3", id="an earlier release takes part in a swap"),
     ],
 )
-def test_planned_changes(voters: str, learners: str, voters_max: int, expected: str) -> None:
+def test_role_changes_spread_the_votes_over_zones(voters: str, learners: str, voters_max: int, expected: str) -> None:
     signs = {ChangeKind.ADD_VOTER: "+", ChangeKind.ADD_LEARNER: "-"}
     changes = plan(members(voters, learners), voters_max)
     assert expected == " ".join(signs[change.kind] + change.node_id for change in changes)

@@ -1,4 +1,4 @@
-"""What is wrong with a peer, in words."""
+"""The findings that ``doctor()`` derives from observations of a peer."""
 
 from __future__ import annotations
 
@@ -131,7 +131,7 @@ def having(base: Observations, **changes: Any) -> Observations:
     ],
 )
 def test_a_healthy_peer_has_no_findings(observations: Observations) -> None:
-    """Nothing is told that goes by itself: whoever reads one line may believe that there is something to do."""
+    """Transient conditions are not reported, because any finding suggests that the operator has to act."""
     assert [] == diagnose(observations)
 
 
@@ -190,7 +190,7 @@ def test_a_healthy_peer_has_no_findings(observations: Observations) -> None:
     ],
 )
 def test_causes_of_a_missing_leader_are_distinguished(observations: Observations, reasons: str) -> None:
-    """An election under way, one that cannot be won, and one that should have been: they need different hands."""
+    """An election in progress, a missing quorum and elections that keep failing each need a different fix."""
     assert reasons == "\n".join(diagnose(observations))
 
 
@@ -256,7 +256,7 @@ def test_causes_of_a_missing_leader_are_distinguished(observations: Observations
     ],
 )
 def test_unreachable_members_are_named_once(observations: Observations, reasons: str) -> None:
-    """Everybody is named once, with the nearest reason."""
+    """Each is reported with the most specific reason available."""
     assert reasons == "\n".join(diagnose(observations))
 
 
@@ -336,7 +336,9 @@ GIVE_SECRET = "give {} the secret that the others use (secret=, or REPLIKV_SECRE
     ],
 )
 def test_a_misconfigured_member_is_named(observations: Observations, reasons: list[str]) -> None:
-    """It is told so itself, and the others name it: most members are right."""
+    """The majority's configuration is assumed to be correct, so the member itself and the others blame the
+    same member.
+    """
     assert reasons == diagnose(observations)
 
 
@@ -384,7 +386,7 @@ STUCK = SnapshotSending(since_s=61.0, bytes_sent=3 * 1024 * 1024, stalled_s=12.0
     ],
 )
 def test_a_lagging_member_is_reported(observations: Observations, reasons: str) -> None:
-    """By how much, whether it moves, and where to look."""
+    """The finding says how far behind it is, whether it is making progress, and what to check."""
     assert reasons == "\n".join(diagnose(observations))
 
 
@@ -485,12 +487,12 @@ def test_a_stuck_membership_change_is_reported(observations: Observations, reaso
     ],
 )
 def test_problems_of_the_local_process_are_reported(observations: Observations, reasons: str) -> None:
-    """Its time, its disk, its load."""
+    """Covers stalls, clock jumps, disk problems and overload."""
     assert reasons == "\n".join(diagnose(observations))
 
 
 def test_findings_are_sorted_by_severity() -> None:
-    """What stops the cluster, then what may be wrong, then what stops a member, then what is about to."""
+    """The order is: cluster outages, possibly incorrect results, problems that stop a member, and early warnings."""
     everything = having(
         LEADERLESS,
         contacts=contacts(cut="bc"),
@@ -526,7 +528,6 @@ def test_findings_are_sorted_by_severity() -> None:
 
 
 def test_the_lag_threshold_matches_the_log_retention() -> None:
-    """The constant follows the setting that it stands for."""
     assert Settings().trailing_entries == BEHIND_ENTRIES
 
 
@@ -569,12 +570,12 @@ def diverged(node_id: str, *, outvoted: bool) -> Divergence:
     ],
 )
 def test_divergence_blocked_upgrades_and_near_limits_are_reported(observations: Observations, reasons: str) -> None:
-    """Replicas that differ, versions that wait, limits that are near: each with what to do."""
+    """Each finding says what to do."""
     assert reasons == "\n".join(diagnose(observations))
 
 
-def test_divergence_is_reported_before_slowness() -> None:
-    """An answer may be wrong, not late."""
+def test_divergence_is_reported_before_a_full_disk_or_a_near_limit() -> None:
+    """An incorrect result is worse than a late one."""
     reasons = diagnose(having(WELL, divergences=[diverged("c", outvoted=False)], disk_full=True, keys=9, keys_max=10))
     assert ["differ", "is full", "keys"] == [
         word for reason, word in zip(reasons, ("differ", "is full", "keys"), strict=True) if word in reason

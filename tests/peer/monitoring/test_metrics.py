@@ -13,8 +13,8 @@ from replikv.control.client import ControlClient
 from replikv.peer.monitoring.histograms import Distribution
 
 
-def test_a_histogram_bound_belongs_to_the_bucket_below() -> None:
-    """A bound belongs to the range below it, as in Prometheus. Values above all bounds are counted last."""
+def test_histogram_upper_bounds_are_inclusive() -> None:
+    """This matches Prometheus. Values above the highest bound go in the last bucket."""
     distribution = Distribution()
     for seconds in (0.0, 0.0005, 0.0006, 10.0, 10.1):
         distribution.add(seconds)
@@ -25,7 +25,7 @@ def test_a_histogram_bound_belongs_to_the_bucket_below() -> None:
 
 
 async def test_metrics_count_the_activity_of_a_cluster(autojump_clock: trio.abc.Clock) -> None:
-    """Each peer counts the commands of its own callers, and applies those of all. The leader knows who lags."""
+    """Each peer counts its own proposals and the commands that it applies. Only the leader reports follower lag."""
     async with running("abc") as peers:
         leader = await peers.leader()
         follower = (await peers.followers())[0]
@@ -54,9 +54,10 @@ async def test_only_the_successor_of_a_lost_leader_counts_a_failover(autojump_cl
         assert [1, 0] == [peer.metrics().failovers for peer in (await peers.leader(), *await peers.followers())]
 
 
-async def test_the_latency_is_that_of_the_oldest_command_of_a_batch(autojump_clock: trio.abc.Clock) -> None:
-    """A hundred commands at once are one or two batches. The time runs from the call, also if it first has to wait for
-    a leader. Calls that were cancelled, or have failed, are not measured."""
+async def test_commit_latency_is_sampled_once_per_batch_from_its_oldest_command(autojump_clock: trio.abc.Clock) -> None:
+    """A hundred concurrent commands form one or two batches. The latency includes any wait for a leader. Cancelled and
+    failed calls are not measured.
+    """
     async with running("ab", request_timeout_s=4.0) as peers:
         leader = await peers.leader()
         await leader.store.put("first", True)
@@ -81,8 +82,7 @@ async def test_the_latency_is_that_of_the_oldest_command_of_a_batch(autojump_clo
         assert 2.0 <= after.commit_latency_s.sum - before.commit_latency_s.sum <= 8.0
 
 
-async def test_watches_and_leases_are_counted(autojump_clock: trio.abc.Clock) -> None:
-    """As long as they are open."""
+async def test_watches_and_leases_are_counted_while_they_are_open(autojump_clock: trio.abc.Clock) -> None:
     async with Cluster("a") as cluster:
         async with cluster.store.watch(), cluster.store.lease(ttl_s=10):
             assert (1, 1) == (cluster.metrics().watches, cluster.metrics().leases)
@@ -90,7 +90,9 @@ async def test_watches_and_leases_are_counted(autojump_clock: trio.abc.Clock) ->
 
 
 async def test_a_peer_on_disk_measures_its_syncs_and_files(tmp_path: Path) -> None:
-    """The sizes are there after a restart, too. Any thread may ask, and so may programs at the control socket."""
+    """The snapshot size is still reported after a restart. Metrics can be read from any thread and over the control
+    socket.
+    """
     async with Cluster("a", data_dir=tmp_path) as cluster:
         await cluster.store.put("key", "value")
         await cluster.snapshot()

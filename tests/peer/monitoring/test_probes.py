@@ -1,4 +1,4 @@
-"""What liveness and readiness probes are told."""
+"""What ``healthy()`` and ``ready()`` report to liveness and readiness probes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ async def until_ready(cluster: Cluster) -> None:
 
 
 async def test_a_peer_is_ready_while_it_can_serve(autojump_clock: trio.abc.Clock) -> None:
-    """It is healthy during its whole life, and ready from the first leader on, except while it is cut off."""
+    """It is healthy throughout, but not ready before the first election or while it is partitioned."""
     async with running("abc", absent="bc") as peers:
         first = peers["a"]
         await trio.sleep(30.0)
@@ -33,8 +33,8 @@ async def test_a_peer_is_ready_while_it_can_serve(autojump_clock: trio.abc.Clock
         await until_ready(first)
 
 
-async def test_a_learner_is_ready_when_it_votes(autojump_clock: trio.abc.Clock) -> None:
-    """A new peer becomes a voter by itself. Before that, others must not be stopped."""
+async def test_a_joining_peer_is_not_ready_until_it_is_promoted_to_voter(autojump_clock: trio.abc.Clock) -> None:
+    """A rolling restart must not stop another peer before then."""
     async with running("ab") as peers:
         await peers["a"].store.put("key", True)
         new = await peers.join("c")
@@ -48,8 +48,8 @@ def test_a_cluster_is_healthy_before_it_starts_even_outside_an_event_loop() -> N
     assert Cluster("a").healthy()
 
 
-async def test_a_cluster_is_healthy_until_it_ends(autojump_clock: trio.abc.Clock) -> None:
-    """Before its start it is healthy, but not ready. While it stops, it is not ready any more."""
+async def test_a_cluster_is_healthy_until_it_has_shut_down(autojump_clock: trio.abc.Clock) -> None:
+    """Before it starts and while it is shutting down, it is healthy but not ready."""
     cluster = Cluster("a")
     assert (True, False) == (cluster.healthy(), cluster.ready())
 
@@ -73,7 +73,7 @@ async def test_a_cluster_is_healthy_until_it_ends(autojump_clock: trio.abc.Clock
 
 
 async def test_a_blocked_event_loop_is_unhealthy() -> None:
-    """Another thread sees that without waiting, until the loop runs again."""
+    """Another thread can observe this while the loop is blocked. The peer is healthy again once the loop resumes."""
     settings = Settings(election_timeout_s=0.1, heartbeat_interval_s=0.01, request_timeout_s=0.3)
 
     def probe(release: threading.Event) -> None:
@@ -95,8 +95,7 @@ async def test_a_blocked_event_loop_is_unhealthy() -> None:
                 await trio.lowlevel.checkpoint()
 
 
-def test_an_event_loop_that_has_ended_never_answers() -> None:
-    """However often it is asked."""
+def test_a_cluster_is_unhealthy_after_its_event_loop_has_exited() -> None:
     cluster = Cluster("a")
 
     async def main() -> None:

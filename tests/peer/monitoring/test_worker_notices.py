@@ -1,4 +1,4 @@
-"""The notices of a worker's own peer."""
+"""The ``doctor()`` findings that a worker reports about its own peer."""
 
 import trio
 from structlog.testing import capture_logs

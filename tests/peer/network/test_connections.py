@@ -1,4 +1,4 @@
-"""A peer's answers to the connections and channels of others."""
+"""How a peer handles incoming connections and channels."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ async def test_a_peer_whose_address_is_invalid_is_refused(address: str, admitted
 async def test_a_channel_without_a_valid_request_is_closed(
     autojump_clock: trio.abc.Clock, frame: bytes | None, after_s: float
 ) -> None:
-    """At once if its first frame is malformed, and after connect_timeout_s if none arrives."""
+    """It is closed immediately if its first frame is malformed, and after ``connect_timeout_s`` if no frame arrives."""
     began = trio.current_time()
     await connections().serve_channel("b", OneFrame(frame))
     assert after_s == pytest.approx(trio.current_time() - began)

@@ -50,8 +50,7 @@ def fragments(message: bytes, size: int, number: int = 1) -> list[Fragment]:
     ]
 
 
-def test_frames_are_as_large_as_both_sides_allow() -> None:
-    """A message that fits is sent unchanged. A larger one is sent in parts that make up the same message."""
+def test_a_message_is_fragmented_only_if_it_exceeds_either_sides_frame_limit() -> None:
     small = dataclasses.replace(SETTINGS, entry_bytes_max=2 * MIB + KIB, frame_bytes_max=4 * MIB)
     for ours, theirs in ((SETTINGS, small), (small, SETTINGS)):
         sender, wire = sending(announced(theirs), ours)
@@ -67,8 +66,8 @@ def test_frames_are_as_large_as_both_sides_allow() -> None:
         assert [None] * (len(frames) - 1) + [message] == wholes
 
 
-def test_a_member_of_an_earlier_version_is_sent_no_parts() -> None:
-    """It gets each message in one frame, if the own limit allows that."""
+def test_a_member_running_an_earlier_release_is_sent_no_fragments() -> None:
+    """It gets each message in a single frame, provided that the message fits the sender's limit."""
     sender, wire = sending({"version": "0.1"})
     assert sender.send("b", bytes(8 * MIB))
     assert not sender.send("b", bytes(8 * MIB + 1))
@@ -76,8 +75,7 @@ def test_a_member_of_an_earlier_version_is_sent_no_parts() -> None:
 
 
 @pytest.mark.parametrize("nonsense", ["0", "1", "-1", "many", "9" * 30])
-def test_invalid_size_attributes_are_replaced(nonsense: str) -> None:
-    """Invalid attributes are replaced by limits that Settings allow."""
+def test_invalid_size_attributes_fall_back_to_valid_limits(nonsense: str) -> None:
     sender, wire = sending({"frame": nonsense, "entry": nonsense, "value": nonsense})
     assert sender.send("b", bytes(MIB))
     assert MIB <= sum(map(len, wire.sent))
@@ -87,8 +85,7 @@ def test_invalid_size_attributes_are_replaced(nonsense: str) -> None:
     assert isinstance(sizes.differing(), dict)
 
 
-def test_a_message_is_not_sent_when_a_part_is_not() -> None:
-    """If the outbox is full, no further part is queued, and the caller learns that the message is lost."""
+def test_sending_stops_and_reports_failure_when_a_fragment_does_not_fit_the_outbox() -> None:
     sender, wire = sending(announced(SETTINGS))
     wire.room = 3
     assert not sender.send("b", bytes(9 * MIB))
@@ -97,7 +94,7 @@ def test_a_message_is_not_sent_when_a_part_is_not() -> None:
 
 @given(st.data())
 def test_a_reassembled_message_equals_the_sent_one(data: st.DataObject) -> None:
-    """This holds if parts are lost, repeated or late. Without faults, every message arrives."""
+    """This holds even if fragments are lost, duplicated or reordered. Without faults, every message arrives."""
     messages = data.draw(st.lists(st.binary(min_size=1, max_size=30), min_size=1, max_size=4))
     sent = [fragment for number, message in enumerate(messages) for fragment in fragments(message, 7, number)]
     receiver = FragmentReceiver(lambda _: 30)
@@ -109,8 +106,7 @@ def test_a_reassembled_message_equals_the_sent_one(data: st.DataObject) -> None:
         assert whole in (None, messages[fragment.number])
 
 
-def test_kept_parts_are_bounded() -> None:
-    """At most one message of each sender is kept, within its limit, and only for a limited time."""
+def test_incomplete_messages_are_limited_in_size_and_expire() -> None:
     receiver = FragmentReceiver({"a": 10, "b": 10}.__getitem__)
     with pytest.raises(MalformedFrameError, match="a sent a message of 11 bytes, but its limit is 10"):
         receiver.add("a", Fragment(1, 11, 0, b"12345"), 1)

@@ -122,7 +122,7 @@ messages: st.SearchStrategy[Message] = st.one_of(
 
 @given(messages)
 def test_every_message_round_trips(message: Message) -> None:
-    """Sender and receiver are those of the connection. A forwarded read keeps its first sender."""
+    """The sender and receiver come from the connection, except that a forwarded read keeps its original sender."""
     assert message == decode(encode_message(message), "us", "them")
 
 
@@ -145,13 +145,13 @@ def test_forwarded_commands_round_trip(batch: int, commands: bytes) -> None:
 
 @given(numbers, names)
 def test_refusals_round_trip(batch: int, leader: str) -> None:
-    """They name the leader, if it is known."""
+    """A refusal names the leader, if it is known."""
     assert Refusal(batch, leader) == decode(encode_refusal(batch, leader), "us", "them")
 
 
 @given(numbers, st.lists(st.tuples(numbers, st.booleans()), max_size=5).map(tuple))
-def test_lease_questions_round_trip(number: int, items: tuple[tuple[int, bool], ...]) -> None:
-    """A frame has any number of leases. A truncated one is invalid."""
+def test_lease_requests_round_trip(number: int, items: tuple[tuple[int, bool], ...]) -> None:
+    """A frame holds any number of leases. One with a trailing byte is malformed."""
     questions = LeaseRequests(number, items)
     frame = encode_lease_requests(questions)
     assert questions == decode(frame, "us", "them")
@@ -163,8 +163,8 @@ milliseconds = st.integers(0, 2**32 - 1)
 
 
 @given(numbers, st.lists(st.tuples(numbers, milliseconds, milliseconds), max_size=5).map(tuple))
-def test_lease_answers_round_trip(number: int, items: tuple[tuple[int, int, int], ...]) -> None:
-    """Times of up to 49 days are possible. A truncated frame is invalid."""
+def test_lease_responses_round_trip(number: int, items: tuple[tuple[int, int, int], ...]) -> None:
+    """Durations of up to 49 days fit. A frame with a trailing byte is malformed."""
     answers = LeaseResponses(number, items)
     frame = encode_lease_responses(answers)
     assert answers == decode(frame, "us", "them")
@@ -175,7 +175,7 @@ def test_lease_answers_round_trip(number: int, items: tuple[tuple[int, int, int]
 @pytest.mark.portable
 @given(numbers, numbers, numbers, memberships())
 def test_snapshot_headers_round_trip(term: int, index: int, of: int, membership: Membership) -> None:
-    """They have the membership at the index of the snapshot."""
+    """The header includes the membership at the snapshot's index."""
     header = SnapshotHeader(term, SnapshotMetadata(index, of, membership))
     assert header == decode(encode_snapshot_header(header), "us", "them")
 
@@ -245,8 +245,8 @@ def test_an_append_of_the_wrong_length_is_malformed() -> None:
 
 
 @given(words=st.tuples(st.text(max_size=50), st.text(max_size=50), st.text(max_size=50)))
-def test_a_peer_location_round_trips(words: tuple[str, str, str]) -> None:
-    """The three texts may have any characters."""
+def test_a_moved_frame_round_trips(words: tuple[str, str, str]) -> None:
+    """Its three strings may contain any characters."""
     moved = Moved(*words)
     assert moved == decode(encode_moved(moved), "a", "b")
 
@@ -254,7 +254,7 @@ def test_a_peer_location_round_trips(words: tuple[str, str, str]) -> None:
 @pytest.mark.parametrize(
     "body", [b"", b"{}", b'["b","i"]', b'["b","i",1]', b'["b","i","x","y"]', b'"bix"', b"[" * 5000]
 )
-def test_an_invalid_peer_location_is_malformed(body: bytes) -> None:
+def test_an_invalid_moved_frame_is_malformed(body: bytes) -> None:
     """Only a list of three strings of limited length is valid."""
     with pytest.raises(MalformedFrameError):
         decode(bytes([FrameKind.MOVED]) + body, "a", "b")

@@ -1,4 +1,4 @@
-"""The outcomes of commands. Their seals go through the log, and may be lost, repeated or late."""
+"""Determining a command's outcome with a SEAL, which goes through the log and may be lost, duplicated or delayed."""
 
 from __future__ import annotations
 
@@ -72,8 +72,8 @@ async def asker(nursery: trio.Nursery) -> Asker:
         (SEALED, Outcome(False, reason="it was not applied before this call, and never will be")),
     ],
 )
-def test_a_recorded_answer_gives_the_outcome(answer: bytes, expected: Outcome) -> None:
-    """The outcome is true with the result, or false with the reason."""
+def test_the_result_of_a_seal_is_decoded_into_an_outcome(answer: bytes, expected: Outcome) -> None:
+    """The outcome is truthy and has the command's result, or is falsy and has the reason."""
     assert expected == outcome_of((7, 3), answer)
     assert expected.applied == bool(outcome_of((7, 3), answer))
 
@@ -97,8 +97,7 @@ def test_a_sequence_far_ahead_cannot_be_settled_yet() -> None:
 # -- on their way ------------------------------------------------------------------------------------------------------
 
 
-async def test_a_timed_out_put_must_not_be_applied_later_without_a_trace(asker: Asker) -> None:
-    """After the outcome "not applied", no late attempt of the command is executed."""
+async def test_a_sealed_command_is_never_applied_by_a_late_attempt(asker: Asker) -> None:
     peer = asker.peer
     await peer.put(1, deadline=1.0)
     late = peer.take()
@@ -116,7 +115,7 @@ async def test_a_timed_out_put_must_not_be_applied_later_without_a_trace(asker: 
 
 
 async def test_the_outcome_of_an_applied_command_has_its_result(asker: Asker) -> None:
-    """The command was applied, but its answer came too late. The call does not apply it again."""
+    """The command was applied after its caller timed out. Asking for its outcome does not apply it again."""
     peer = asker.peer
     await peer.put(1, deadline=1.0, by=5)
     late = peer.take()
@@ -129,8 +128,8 @@ async def test_the_outcome_of_an_applied_command_has_its_result(asker: Asker) ->
     assert (0, 5) == (answer[0], answer[-1])
 
 
-async def test_a_settled_command_releases_the_mark(asker: Asker) -> None:
-    """Replicas keep the results of commands with unknown outcomes. After the call, they may drop this one."""
+async def test_settling_a_command_advances_the_low_watermark(asker: Asker) -> None:
+    """Replicas keep the result of a command whose outcome is unknown, and may drop it once the command is settled."""
     peer = asker.peer
     await peer.put(1, deadline=1.0)
     peer.take()
@@ -146,8 +145,8 @@ async def test_a_settled_command_releases_the_mark(asker: Asker) -> None:
     assert 2 == mark(peer.take())
 
 
-async def test_a_question_that_was_cancelled_leaves_the_mark_where_it_is(asker: Asker) -> None:
-    """The caller has no answer, so the call can be repeated with the same result."""
+async def test_a_cancelled_outcome_request_does_not_advance_the_low_watermark(asker: Asker) -> None:
+    """The caller never got the outcome, so it must be able to ask again."""
     peer = asker.peer
     await peer.put(1, deadline=1.0)
     peer.take()
@@ -165,7 +164,7 @@ async def test_a_question_that_was_cancelled_leaves_the_mark_where_it_is(asker: 
 
 
 async def test_the_caller_of_a_sealed_command_gets_unavailable_error(asker: Asker) -> None:
-    """The waiting call raises UnavailableError, because the command was surely not applied."""
+    """The command was definitely not applied, so it is safe to send it again."""
     peer = asker.peer
     await peer.put(1)
     put = peer.take()
@@ -203,7 +202,7 @@ async def test_a_seal_that_may_be_lost_is_retried(asker: Asker) -> None:
 
 
 async def test_a_seal_needs_no_session_and_takes_no_sequence(nursery: trio.Nursery) -> None:
-    """A peer without a session can send it. Its number is outside the range of commands."""
+    """It is identified by a nonce outside the range of sequence numbers."""
     peer = Peer(nursery)
     asker = Asker(peer, nursery)
     await asker.ask(1, (77, 5))
@@ -215,8 +214,8 @@ async def test_a_seal_needs_no_session_and_takes_no_sequence(nursery: trio.Nurse
     assert {1: bytes([ResultStatus.UNKNOWN_SESSION])} == await asker.answered()
 
 
-async def test_questions_end_at_their_deadline_or_at_shutdown(asker: Asker) -> None:
-    """Then nothing is settled, and the call may be repeated."""
+async def test_outcome_requests_fail_at_their_deadline_or_at_shutdown(asker: Asker) -> None:
+    """The timeout error says that it is safe to ask again."""
     await asker.ask(1, (1, 1), deadline=2.0)
     await asker.ask(2, (1, 2), deadline=5.0)
     asker.peer.proposals.expire(2.0, not_applied, lambda: "no leader")
@@ -228,8 +227,8 @@ async def test_questions_end_at_their_deadline_or_at_shutdown(asker: Asker) -> N
     assert isinstance((await asker.answered())[2], ValueError)
 
 
-async def test_many_questions_go_in_several_batches(asker: Asker) -> None:
-    """A batch stays far below the limit of an entry, and each question is answered."""
+async def test_many_outcome_requests_are_split_into_batches(asker: Asker) -> None:
+    """This keeps each batch far below the entry size limit. Every request is answered."""
     for number in range(SEALS_PER_BATCH + 1):
         await asker.ask(number, (1, 1 + number % WINDOW))
     first, second = asker.take(), asker.take()
@@ -247,8 +246,9 @@ async def test_many_questions_go_in_several_batches(asker: Asker) -> None:
 @settings(max_examples=60)
 @given(st.integers(0, 2**32))
 def test_reported_outcomes_stay_true_under_faults(seed: int) -> None:
-    """Commands and seals are lost, repeated and late, and sessions are evicted. A command with the outcome "applied" is
-    applied once, and one with "not applied" never."""
+    """Commands and seals are lost, duplicated and delayed, and sessions are evicted. A command reported as applied is
+    applied exactly once, and one reported as not applied never is.
+    """
     trio.run(tell_for_good, random.Random(seed))
 
 

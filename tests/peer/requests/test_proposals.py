@@ -1,4 +1,4 @@
-"""The session of a peer and its commands: handing over, answering, losing and finding again."""
+"""A peer's session and its commands: sending, retries, cancellation, timeouts and session eviction."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ async def peer(nursery: trio.Nursery) -> Peer:
 # -- the session -------------------------------------------------------------------------------------------------------
 
 
-async def test_nothing_is_handed_over_without_a_session(nursery: trio.Nursery) -> None:
-    """The registration goes first, once at a time, and again when it was lost or its answer is overdue."""
+async def test_no_command_is_sent_before_the_session_is_registered(nursery: trio.Nursery) -> None:
+    """One registration is in flight at a time. It is retried if it is lost or its result is overdue."""
     peer = Peer(nursery)
     await peer.put(1)
     assert b"" == peer.take()
@@ -57,7 +57,7 @@ async def test_nothing_is_handed_over_without_a_session(nursery: trio.Nursery) -
 
 
 async def test_the_registration_of_another_peer_opens_no_session(nursery: trio.Nursery) -> None:
-    """Nor does a command that only looks like one."""
+    """Neither does a map command that has the same nonce as this peer's registration."""
     peer = Peer(nursery)
     other = Proposals("b", 10, random.Random(2), timeout_s=10.0).take_registration(0)
     own = peer.proposals.take_registration(0)
@@ -74,8 +74,8 @@ async def test_the_registration_of_another_peer_opens_no_session(nursery: trio.N
 # -- handing over ------------------------------------------------------------------------------------------------------
 
 
-async def test_each_command_has_its_own_sequence_and_answer(peer: Peer) -> None:
-    """Sequences ascend from 1; each task gets the result of its own command, whatever the order of application."""
+async def test_each_command_gets_its_own_sequence_number_and_result(peer: Peer) -> None:
+    """Sequence numbers start at 1. Each task gets its own result, even if the commands are applied out of order."""
     for number in range(1, 6):
         await peer.put(number, by=number)
     data = peer.take()
@@ -86,8 +86,10 @@ async def test_each_command_has_its_own_sequence_and_answer(peer: Peer) -> None:
     assert 0 == peer.proposals.in_flight
 
 
-async def test_the_mark_is_the_lowest_command_without_an_answer(peer: Peer) -> None:
-    """What it acknowledges, replicas may forget: so it never passes a command that somebody waits for."""
+async def test_the_low_watermark_is_the_lowest_command_without_a_result(peer: Peer) -> None:
+    """Replicas may discard results below the watermark, so it must never pass a command that a caller is
+    waiting for.
+    """
     for number in range(1, 4):
         await peer.put(number)
     first, second, third = unpack_commands(peer.take())
@@ -99,8 +101,7 @@ async def test_the_mark_is_the_lowest_command_without_an_answer(peer: Peer) -> N
     assert 4 == mark(peer.take())
 
 
-async def test_a_batch_is_bounded_in_bytes_and_lets_one_through(peer: Peer) -> None:
-    """Commands go as they fit, one at the least."""
+async def test_a_batch_respects_the_byte_limit_but_holds_at_least_one_command(peer: Peer) -> None:
     for number in range(10, 14):
         await peer.put(number)
     payload = len(b"10")
@@ -111,8 +112,8 @@ async def test_a_batch_is_bounded_in_bytes_and_lets_one_through(peer: Peer) -> N
     assert not peer.proposals.waiting
 
 
-async def test_no_more_than_the_limit_is_in_flight(nursery: trio.Nursery) -> None:
-    """The others wait for answers; so does ``waiting``, or the driver would spin."""
+async def test_the_number_of_commands_in_flight_is_limited(nursery: trio.Nursery) -> None:
+    """At the limit, ``waiting`` is false even though commands are queued. Otherwise, the driver would spin."""
     peer = Peer(nursery, in_flight_max=2)
     peer.register()
     for number in range(5):
@@ -128,7 +129,7 @@ async def test_no_more_than_the_limit_is_in_flight(nursery: trio.Nursery) -> Non
 
 @pytest.mark.portable
 async def test_sequences_stay_within_the_window(nursery: trio.Nursery) -> None:
-    """While the first command has no answer, sequences stop a window above it."""
+    """While the first command has no result, no sequence number beyond ``WINDOW`` is sent."""
     peer = Peer(nursery, in_flight_max=10**9)
     peer.register()
     await peer.put(0)
@@ -151,8 +152,8 @@ async def test_sequences_stay_within_the_window(nursery: trio.Nursery) -> None:
     assert isinstance((await peer.settled())[0], bytes)
 
 
-async def test_a_retried_command_is_answered_once(peer: Peer) -> None:
-    """Applied twice, answered once; what has an answer is not handed again."""
+async def test_a_retried_command_takes_effect_and_is_answered_once(peer: Peer) -> None:
+    """A command that already has its result is not retried."""
     await peer.put(1, by=1)
     await peer.put(2, by=1)
     data = peer.take()
@@ -169,7 +170,7 @@ async def test_a_retried_command_is_answered_once(peer: Peer) -> None:
 
 
 async def test_only_overdue_commands_are_retried(peer: Peer) -> None:
-    """Those handed over before the tick, and not those since; none while the oldest is not overdue."""
+    """Only commands sent before the given tick are retried, and none are while the oldest is not overdue."""
     await peer.put(1)
     peer.take(ticks=5)
     await peer.put(2)
@@ -185,7 +186,7 @@ async def test_only_overdue_commands_are_retried(peer: Peer) -> None:
 
 
 async def test_a_refused_batch_is_retried_before_new_commands(peer: Peer) -> None:
-    """A refused batch is handed over once more, under the same sequences."""
+    """Its commands keep their sequence numbers."""
     await peer.put(1)
     taken, data = peer.proposals.take(0, PLENTY)
     await peer.put(2)
@@ -198,7 +199,7 @@ async def test_a_refused_batch_is_retried_before_new_commands(peer: Peer) -> Non
 
 
 async def test_a_command_cancelled_in_the_queue_is_dropped(peer: Peer) -> None:
-    """Never handed over, and no sequence lost on it."""
+    """It is never sent, and uses no sequence number."""
     await peer.put(1)
     await peer.put(2)
     await peer.cancel(1)
@@ -209,8 +210,8 @@ async def test_a_command_cancelled_in_the_queue_is_dropped(peer: Peer) -> None:
     assert {b"2": 1} == peer.counted.times
 
 
-async def test_a_command_cancelled_after_hand_over_keeps_its_result_for_a_while(peer: Peer) -> None:
-    """Its outcome may be asked for: the mark stays below it, until half a window has passed."""
+async def test_a_command_cancelled_in_flight_holds_the_low_watermark_for_half_a_window(peer: Peer) -> None:
+    """Its outcome may still be requested. Once the watermark has passed it, a late attempt is not applied."""
     await peer.put(0)
     first = peer.take()
     await peer.cancel(0)
@@ -226,8 +227,10 @@ async def test_a_command_cancelled_after_hand_over_keeps_its_result_for_a_while(
     assert 0 == peer.counted.times[b"0"]
 
 
-async def test_a_cancelled_command_that_was_lost_holds_the_mark_until_its_time_is_up(peer: Peer) -> None:
-    """Nobody asks what became of it: replicas need not keep what came after it, and refuse it if it comes after all."""
+async def test_a_lost_cancelled_command_holds_the_low_watermark_until_its_deadline(peer: Peer) -> None:
+    """No caller will ask for its outcome, so replicas can then discard later results, and reject the command if it
+    still arrives.
+    """
     await peer.put(1, deadline=5.0)
     late = peer.take()
     await peer.cancel(1)
@@ -241,8 +244,8 @@ async def test_a_cancelled_command_that_was_lost_holds_the_mark_until_its_time_i
     assert 0 == peer.counted.times[b"1"]
 
 
-async def test_a_command_with_an_issued_token_holds_the_mark_past_its_deadline(peer: Peer) -> None:
-    """Whoever has the token may ask what became of it."""
+async def test_a_command_with_an_issued_token_holds_the_low_watermark_past_its_deadline(peer: Peer) -> None:
+    """The holder of the token may still ask for the outcome."""
     await peer.put(1, deadline=5.0)
     late = peer.take()
     for now in (5.0, 500.0):
@@ -258,7 +261,9 @@ async def test_a_command_with_an_issued_token_holds_the_mark_past_its_deadline(p
 
 @pytest.mark.slow
 async def test_abandoned_commands_never_block_the_window(peer: Peer) -> None:
-    """Thousands of callers that left: the bound on what is remembered of them lets the others go on."""
+    """Only a limited number of cancelled commands are tracked, so others complete even after thousands of
+    cancellations.
+    """
     for number in range(2 * WINDOW):
         await peer.put(number)
         peer.take()
@@ -272,7 +277,7 @@ async def test_abandoned_commands_never_block_the_window(peer: Peer) -> None:
 
 
 async def test_a_command_cancelled_after_a_refusal_is_dropped(peer: Peer) -> None:
-    """Surely not taken by anybody: there is nothing to remember."""
+    """No peer accepted it, so it does not hold back the low watermark."""
     await peer.put(1)
     taken, _ = peer.proposals.take(0, PLENTY)
     peer.proposals.requeue(taken, 1)
@@ -283,8 +288,8 @@ async def test_a_command_cancelled_after_a_refusal_is_dropped(peer: Peer) -> Non
     assert 2 == mark(data)
 
 
-async def test_payloads_are_freed_with_their_callers(peer: Peer) -> None:
-    """Answered, or left: whoever remembers a proposal for longer, in case it is refused, does not hold its bytes."""
+async def test_payloads_are_freed_when_a_command_completes_or_is_cancelled(peer: Peer) -> None:
+    """The proposer may keep a proposal for longer in case it is refused, and that must not keep its bytes alive."""
     for number in (1, 2, 3):
         await peer.put(number)
     taken, data = peer.proposals.take(0, PLENTY)
@@ -296,7 +301,7 @@ async def test_payloads_are_freed_with_their_callers(peer: Peer) -> None:
 
 
 async def test_cancelled_commands_behind_a_waiting_one_free_their_payloads(peer: Peer) -> None:
-    """They stay in the queue behind it, as nothing more than a place."""
+    """They stay in the queue as empty placeholders."""
     await peer.put(1)
     for number in range(2, 12):
         await peer.put(number)
@@ -310,8 +315,8 @@ async def test_cancelled_commands_behind_a_waiting_one_free_their_payloads(peer:
 # -- the end of waiting ------------------------------------------------------------------------------------------------
 
 
-async def test_a_timeout_has_an_unknown_outcome_only_after_hand_over(peer: Peer) -> None:
-    """Not handed over, or given back: surely not. Handed over: unknown, with a token that names it."""
+async def test_a_timeout_has_an_unknown_outcome_only_if_the_command_is_in_flight(peer: Peer) -> None:
+    """An unsent or refused command raises UnavailableError. One in flight raises OutcomeUnknownError with its token."""
     await peer.put(1, deadline=5.0)
     await peer.put(2, deadline=6.0)
     taken, _ = peer.proposals.take(0, 1)
@@ -333,8 +338,7 @@ async def test_a_timeout_has_an_unknown_outcome_only_after_hand_over(peer: Peer)
     assert 0 == peer.proposals.in_flight
 
 
-async def test_a_command_refused_once_and_taken_once_is_unknown(peer: Peer) -> None:
-    """Handed over twice: one refusal does not vouch for the other attempt."""
+async def test_the_outcome_is_unknown_if_only_one_of_two_attempts_was_refused(peer: Peer) -> None:
     await peer.put(1, deadline=5.0)
     first, _ = peer.proposals.take(0, PLENTY)
     peer.proposals.retry_all()
@@ -345,7 +349,7 @@ async def test_a_command_refused_once_and_taken_once_is_unknown(peer: Peer) -> N
 
 
 async def test_all_proposals_fail_when_the_peer_stops(peer: Peer) -> None:
-    """Who waits in the queue, and who was handed over."""
+    """A command in flight raises OutcomeUnknownError, and a queued one raises UnavailableError."""
     await peer.put(1)
     peer.take()
     await peer.put(2)
@@ -354,8 +358,7 @@ async def test_all_proposals_fail_when_the_peer_stops(peer: Peer) -> None:
     assert [OutcomeUnknownError, UnavailableError] == [type(results[1]), type(results[2])]
 
 
-async def test_an_impossible_answer_raises_internal_error(peer: Peer) -> None:
-    """The caller gets InternalError, and nobody else is harmed."""
+async def test_an_impossible_result_raises_internal_error_only_for_its_caller(peer: Peer) -> None:
     await peer.put(1)
     await peer.put(2)
     commands = unpack_commands(peer.take())
@@ -366,7 +369,7 @@ async def test_an_impossible_answer_raises_internal_error(peer: Peer) -> None:
 
 
 async def test_a_command_beyond_the_window_is_retried(peer: Peer) -> None:
-    """A replica that keeps too much for us refuses for now: the attempt does not count."""
+    """A replica that holds too many results for this session refuses it temporarily, so the caller keeps waiting."""
     await peer.put(1)
     peer.proposals.applied(unpack_commands(peer.take()), [b"\x04"])
     assert {} == await peer.settled()
@@ -376,8 +379,8 @@ async def test_a_command_beyond_the_window_is_retried(peer: Peer) -> None:
 # -- a session that is lost --------------------------------------------------------------------------------------------
 
 
-async def test_an_unknown_session_is_opened_again(peer: Peer) -> None:
-    """What was refused with it goes again in the new one, in order; who was answered before is done."""
+async def test_an_evicted_session_is_replaced_and_its_rejected_commands_are_resent(peer: Peer) -> None:
+    """They are resent in order in the new session. Commands that already have their results are not resent."""
     await peer.put(1, by=1)
     peer.apply(peer.take())
     for number in range(2, 5):
@@ -398,8 +401,8 @@ async def test_an_unknown_session_is_opened_again(peer: Peer) -> None:
     assert [bytes([n]) for n in range(1, 6)] == [results[n][-1:] for n in range(1, 6)]  # type: ignore[index]
 
 
-async def test_a_refusal_from_the_time_of_a_lost_session_does_not_count(peer: Peer) -> None:
-    """It says that the old command was not taken: of the new one, which was, it says nothing."""
+async def test_a_late_refusal_from_an_evicted_session_is_ignored(peer: Peer) -> None:
+    """It says nothing about the attempt in the new session, whose outcome is therefore unknown."""
     await peer.put(1, deadline=5.0)
     of_old_session, old = peer.proposals.take(0, PLENTY)
     forget_session(peer)
@@ -411,8 +414,10 @@ async def test_a_refusal_from_the_time_of_a_lost_session_does_not_count(peer: Pe
     assert isinstance((await peer.settled())[1], OutcomeUnknownError)
 
 
-async def test_results_that_came_with_a_snapshot_are_found(peer: Peer, nursery: trio.Nursery) -> None:
-    """Applied elsewhere while this replica was away: answered; the others stay."""
+async def test_commands_applied_within_an_installed_snapshot_get_their_results(
+    peer: Peer, nursery: trio.Nursery
+) -> None:
+    """Commands that the snapshot does not include stay in flight."""
     for number in range(1, 4):
         await peer.put(number, by=1)
     first, _, third = unpack_commands(peer.take())
@@ -428,7 +433,7 @@ async def test_results_that_came_with_a_snapshot_are_found(peer: Peer, nursery: 
 
 
 async def test_a_session_registered_twice_does_not_count_as_evicted(nursery: trio.Nursery) -> None:
-    """The registration was handed over again, and both are in the log: the first is ours, and a snapshot has it too."""
+    """A retried registration is in the log twice. The peer uses the first session, and finds it in a snapshot too."""
     peer = Peer(nursery)
     registration = peer.proposals.take_registration(0)
     assert registration is not None
@@ -448,8 +453,8 @@ async def test_a_session_registered_twice_does_not_count_as_evicted(nursery: tri
     assert 1 == peer.proposals.in_flight
 
 
-async def test_a_registration_that_came_with_a_snapshot_is_found(nursery: trio.Nursery) -> None:
-    """The session is open without its command ever having been applied here."""
+async def test_a_registration_within_an_installed_snapshot_opens_the_session(nursery: trio.Nursery) -> None:
+    """This replica never applies the registration command itself."""
     peer = Peer(nursery)
     await peer.put(1)
     registration = peer.proposals.take_registration(0)
@@ -465,8 +470,8 @@ async def test_a_registration_that_came_with_a_snapshot_is_found(nursery: trio.N
     assert {1} == set(await peer.settled())
 
 
-async def test_a_session_that_a_snapshot_no_longer_has_leaves_outcomes_unknown(peer: Peer) -> None:
-    """What was handed over may have been applied before the eviction; what was not goes into the next session."""
+async def test_outcomes_are_unknown_if_an_installed_snapshot_lacks_the_session(peer: Peer) -> None:
+    """Commands in flight may have been applied before the eviction. Queued commands are sent in the next session."""
     await peer.put(1)
     peer.take()
     await peer.put(2)
@@ -487,8 +492,9 @@ async def test_a_session_that_a_snapshot_no_longer_has_leaves_outcomes_unknown(p
 @settings(max_examples=60)
 @given(st.integers(0, 2**32))
 def test_commands_apply_at_most_once_with_correct_outcomes_under_faults(seed: int) -> None:
-    """Batches lost, refused, doubled and late, sessions evicted, callers cancelled or out of time, in any order:
-    answered commands count once, unavailable ones never, all others once at most, and nobody waits for ever.
+    """Batches are lost, refused, duplicated and delayed, sessions are evicted, and callers are cancelled or time out. A
+    command that returned a result was applied exactly once, one that raised UnavailableError never was, and every call
+    finishes.
     """
     trio.run(tell_truly, random.Random(seed))
 
@@ -556,8 +562,8 @@ async def tell_truly(chance: random.Random) -> None:
 
 
 async def test_abandoned_results_are_released_to_make_room(peer: Peer) -> None:
-    """The replicas keep no more results of this session until some are acknowledged (BEYOND_WINDOW). Those of commands
-    whose callers were told that the outcome is unknown go then: else no later command would ever be applied.
+    """At their limit, replicas refuse a session's commands (BEYOND_WINDOW) until it acknowledges some results. The peer
+    then releases those of commands that raised OutcomeUnknownError. Otherwise, no later command could be applied.
     """
     peer.replica.sessions.result_bytes_max = 0
     await peer.put(1, by=1, deadline=1.0)

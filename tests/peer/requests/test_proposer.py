@@ -1,4 +1,4 @@
-"""Commands on their way into the log: packed by the leader, forwarded by the others, refused in so many words."""
+"""How commands reach the log: the leader packs them into entries, followers forward them, and refusals are explicit."""
 
 from __future__ import annotations
 
@@ -131,7 +131,7 @@ def command(size: int = 0, kind: CommandKind = CommandKind.MAP, payload: bytes =
 
 
 async def test_forwarded_batches_are_proposed_in_arrival_order(leader: Side) -> None:
-    """All batches of a turn share an entry, in the order of their coming; nobody is told anything."""
+    """All batches from one driver iteration share an entry, and their senders get no acknowledgement."""
     leader.proposer.handle_forwarded("b", Forwarded(1, command(3)))
     leader.proposer.handle_forwarded("c", Forwarded(1, command(5)))
 
@@ -140,8 +140,8 @@ async def test_forwarded_batches_are_proposed_in_arrival_order(leader: Side) -> 
     assert [] == leader.outbox.sent
 
 
-async def test_a_batch_that_arrives_twice_is_taken_once(leader: Side) -> None:
-    """And a late copy is not refused: whoever sent it would take the first one for refused as well."""
+async def test_a_duplicated_batch_is_proposed_once(leader: Side) -> None:
+    """A late duplicate is not refused, because its sender would conclude that the original was refused too."""
     leader.proposer.handle_forwarded("b", Forwarded(1, command(3)))
     leader.proposer.handle_forwarded("b", Forwarded(1, command(3)))
     assert [command(3)] == leader.turn()
@@ -153,15 +153,15 @@ async def test_a_batch_that_arrives_twice_is_taken_once(leader: Side) -> None:
 
 
 async def test_a_follower_refuses_a_batch_and_names_the_leader(follower: Side) -> None:
-    """One hop and no more: it is not passed on, and the refusal names whom this peer takes for the leader."""
+    """Batches travel only one hop, so the follower does not forward it."""
     follower.proposer.handle_forwarded("c", Forwarded(7, command(3)))
 
     assert [("c", Refusal(7, "b"))] == follower.outbox.sent
     assert [] == follower.turn()
 
 
-async def test_a_batch_taken_as_leadership_is_lost_is_refused(leader: Side) -> None:
-    """It is in no log: whoever forwarded it must not wait until it is overdue."""
+async def test_a_batch_is_refused_if_leadership_is_lost_before_it_is_proposed(leader: Side) -> None:
+    """It is not in any log, so its sender should not have to wait for a timeout."""
     leader.proposer.handle_forwarded("b", Forwarded(7, command(3)))
     leader.lose_leadership()
 
@@ -170,7 +170,7 @@ async def test_a_batch_taken_as_leadership_is_lost_is_refused(leader: Side) -> N
 
 
 async def test_entries_respect_the_size_limit(leader: Side) -> None:
-    """What does not fit beside the batches before it goes into the next entry; two that just fit share one."""
+    """Two batches that fit exactly share an entry, and the rest go in the next one."""
     half = SETTINGS.entry_bytes_max // 2 - len(command())
     for number, size in enumerate((half, half, half, 1)):
         leader.proposer.handle_forwarded("b", Forwarded(number, command(size)))
@@ -178,8 +178,8 @@ async def test_entries_respect_the_size_limit(leader: Side) -> None:
     assert [SETTINGS.entry_bytes_max, len(command(half)) + len(command(1))] == [len(data) for data in leader.turn()]
 
 
-async def test_a_batch_that_no_entry_holds_is_refused(leader: Side) -> None:
-    """Its sender has other settings; the largest that every member takes is taken."""
+async def test_a_batch_too_large_for_any_entry_is_refused(leader: Side) -> None:
+    """Its sender must have different settings. A batch of exactly the size that every member accepts is proposed."""
     largest = entry_bytes_max(SETTINGS) - len(command())
     leader.proposer.handle_forwarded("b", Forwarded(1, command(largest)))
     leader.proposer.handle_forwarded("b", Forwarded(2, command(largest + 1)))
@@ -196,7 +196,7 @@ async def test_a_batch_that_no_entry_holds_is_refused(leader: Side) -> None:
     ],
 )
 async def test_forwarded_leader_only_commands_are_dropped(leader: Side, commands: bytes) -> None:
-    """An UPGRADE that a follower makes up would end every replica that does not know it."""
+    """An UPGRADE from a follower would stop every replica that does not support that version."""
     leader.proposer.handle_forwarded("b", Forwarded(1, commands))
 
     assert [] == leader.turn()
@@ -206,7 +206,7 @@ async def test_forwarded_leader_only_commands_are_dropped(leader: Side, commands
 
 
 async def test_a_refused_batch_is_retried_at_the_next_tick(follower: Side) -> None:
-    """Not before: two that take each other for the leader would keep each other busy."""
+    """With immediate retries, two peers that each think the other is the leader would loop."""
     await follower.peer.put(1)
     follower.turn()
     assert [(101, [1])] == follower.forwarded()
@@ -220,7 +220,7 @@ async def test_a_refused_batch_is_retried_at_the_next_tick(follower: Side) -> No
 
 
 async def test_a_refused_large_command_is_retried_alone(follower: Side) -> None:
-    """The leader may have refused it for its size: those that were handed over with it must not wait for it."""
+    """The leader may have refused it for its size, and it must not hold up the other commands in its batch."""
     for number in (1, 10**3000, 2):
         await follower.peer.put(number)
     follower.turn()
@@ -232,7 +232,7 @@ async def test_a_refused_large_command_is_retried_alone(follower: Side) -> None:
 
 
 async def test_a_refused_batch_goes_to_a_new_leader_at_once(follower: Side) -> None:
-    """That the one before it has refused says nothing of the next."""
+    """The previous leader's refusal says nothing about the new leader."""
     await follower.peer.put(1)
     follower.turn()
     follower.proposer.handle_refusal(Refusal(101, ""))
@@ -243,8 +243,8 @@ async def test_a_refused_batch_goes_to_a_new_leader_at_once(follower: Side) -> N
     assert [(101, [1]), (102, [1])] == follower.forwarded()
 
 
-async def test_an_unsent_batch_does_not_count_as_handed_over(follower: Side) -> None:
-    """It goes again with the next tick, and was surely not applied if its time is up before that."""
+async def test_a_batch_that_the_transport_rejects_does_not_count_as_sent(follower: Side) -> None:
+    """It is retried at the next tick. A command that times out before then raises UnavailableError."""
     follower.outbox.takes = False
     await follower.peer.put(1, deadline=5.0)
     await follower.peer.put(2)
@@ -260,7 +260,7 @@ async def test_an_unsent_batch_does_not_count_as_handed_over(follower: Side) -> 
 
 
 async def test_a_late_refusal_of_a_retried_batch_is_ignored(follower: Side) -> None:
-    """The batch may be in the log of the next leader: only that one's refusal would take the attempt back."""
+    """The first attempt may be in the next leader's log, so the outcome stays unknown."""
     await follower.peer.put(1, deadline=5.0)
     follower.turn()
     follower.proposer.forget_forwarded()
@@ -275,8 +275,8 @@ async def test_a_late_refusal_of_a_retried_batch_is_ignored(follower: Side) -> N
     assert isinstance((await follower.peer.settled())[1], OutcomeUnknownError)
 
 
-async def test_a_refusal_is_not_waited_for_beyond_two_election_timeouts(follower: Side) -> None:
-    """Whoever gives none costs no memory; what was in the batch goes again by itself."""
+async def test_a_refusal_that_arrives_after_two_election_timeouts_is_ignored(follower: Side) -> None:
+    """Forwarded batches are forgotten by then to bound memory. Their commands are retried when they are overdue."""
     await follower.peer.put(1, deadline=5.0)
     follower.turn()
     for _ in range(2 * SETTINGS.election_ticks + 1):

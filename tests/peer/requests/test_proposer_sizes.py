@@ -28,7 +28,7 @@ def put(keyspace: Keyspace, count: int) -> None:
 @hypothesis_settings(max_examples=100)
 @given(age_ticks=st.sampled_from([1, 7, 100, 1000]), steps=st.lists(st.tuples(st.integers(1, 300), st.integers(0, 3))))
 def test_only_revisions_beyond_the_age_limit_are_compacted(age_ticks: int, steps: list[tuple[int, int]]) -> None:
-    """Revisions within the age can be read. Those that are older by more than a hundredth and a tick cannot."""
+    """Revisions within the limit stay readable. Those that exceed it by more than 1% plus a tick are compacted."""
     one, keyspace = compactor(age_s=age_ticks * TICK_S), Keyspace()
     made = [0]
     tick = 0
@@ -47,8 +47,8 @@ def test_only_revisions_beyond_the_age_limit_are_compacted(age_ticks: int, steps
         made += [tick] * puts
 
 
-def test_a_new_leader_counts_from_zero() -> None:
-    """It does not know the samples of its predecessor, so the history is kept for longer."""
+def test_a_new_leader_measures_the_age_of_revisions_from_its_election() -> None:
+    """It does not have its predecessor's samples, so the history is kept for longer."""
     one, keyspace = compactor(age_s=10 * TICK_S), Keyspace()
     put(keyspace, 5)
     one.tick(1, 5)
@@ -61,8 +61,7 @@ def test_a_new_leader_counts_from_zero() -> None:
     assert 6 == one.floor(keyspace)
 
 
-def test_a_floor_is_proposed_once() -> None:
-    """It is not proposed again unless it was dropped, or the leader has changed."""
+def test_a_compaction_is_proposed_once_unless_it_is_dropped_or_the_leader_changes() -> None:
     one, keyspace = compactor(age_s=1.0, revisions=10), Keyspace()
     put(keyspace, 12)
     assert 2 == one.floor(keyspace)
@@ -76,8 +75,7 @@ def test_a_floor_is_proposed_once() -> None:
     assert [12, None] == [one.floor(keyspace), one.floor(keyspace)]
 
 
-def test_the_limits_have_slack() -> None:
-    """One command deletes a tenth of the limit."""
+def test_a_compaction_for_count_or_size_frees_a_tenth_of_the_limit() -> None:
     one, keyspace = compactor(revisions=100), Keyspace()
     put(keyspace, 110)
     assert one.floor(keyspace) is None

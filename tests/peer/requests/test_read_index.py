@@ -92,8 +92,8 @@ async def test_a_late_task_waits_for_the_next_round(barriers: ReadBarriers, wait
     assert {"early": "fresh", "late": "fresh"} == await waiters.settled()
 
 
-async def test_rounds_are_bounded(barriers: ReadBarriers, waiters: Waiters) -> None:
-    """If there are enough rounds, later tasks wait, and share the next one."""
+async def test_the_number_of_rounds_in_flight_is_limited(barriers: ReadBarriers, waiters: Waiters) -> None:
+    """At the limit, later tasks wait and share the next round."""
     contexts = []
     for number in range(ROUNDS_MAX):
         await waiters.add(f"{number}")
@@ -122,7 +122,6 @@ async def test_rounds_may_be_confirmed_out_of_order(barriers: ReadBarriers, wait
 
 
 async def test_two_rounds_at_one_index_both_complete(barriers: ReadBarriers, waiters: Waiters) -> None:
-    """The tasks of both continue."""
     await waiters.add("a")
     first = begin(barriers)
     await waiters.add("b")
@@ -133,8 +132,8 @@ async def test_two_rounds_at_one_index_both_complete(barriers: ReadBarriers, wai
     assert {"a": "fresh", "b": "fresh"} == await waiters.settled()
 
 
-async def test_an_answer_to_a_round_given_up_is_ignored(barriers: ReadBarriers, waiters: Waiters) -> None:
-    """Its tasks have joined another round. Contexts are never used again."""
+async def test_a_response_to_an_abandoned_round_is_ignored(barriers: ReadBarriers, waiters: Waiters) -> None:
+    """Its tasks have moved to another round. Contexts are never reused."""
     await waiters.add("a")
     first = begin(barriers)
     barriers.abandon_rounds()
@@ -150,7 +149,7 @@ async def test_an_answer_to_a_round_given_up_is_ignored(barriers: ReadBarriers, 
 
 
 async def test_only_overdue_rounds_are_abandoned(barriers: ReadBarriers, waiters: Waiters) -> None:
-    """Only rounds that began before the tick are given up."""
+    """A round is overdue if it began before the given tick."""
     await waiters.add("a")
     begin(barriers, ticks=1)
     await waiters.add("b")
@@ -215,7 +214,6 @@ async def test_a_barrier_can_be_cancelled_at_every_stage(barriers: ReadBarriers,
 
 
 async def test_no_round_begins_for_cancelled_tasks(barriers: ReadBarriers, waiters: Waiters) -> None:
-    """If all waiting tasks were cancelled, no round begins."""
     await waiters.add("a")
     waiters.scopes["a"].cancel()
     await waiters.settled()
@@ -223,7 +221,7 @@ async def test_no_round_begins_for_cancelled_tasks(barriers: ReadBarriers, waite
 
 
 async def test_all_barriers_fail_when_the_peer_stops(barriers: ReadBarriers, waiters: Waiters) -> None:
-    """All tasks get the error, whatever they wait for."""
+    """This holds at every stage of a round."""
     await waiters.add("confirmed")
     barriers.confirm(begin(barriers), 5)
     await waiters.add("asked")
@@ -233,8 +231,8 @@ async def test_all_barriers_fail_when_the_peer_stops(barriers: ReadBarriers, wai
     assert dict.fromkeys(("confirmed", "asked", "waiting"), "unavailable") == await waiters.settled()
 
 
-async def test_contexts_begin_at_the_given_number(nursery: trio.Nursery) -> None:
-    """The first context is random. So an answer to the previous process matches no waiting task."""
+async def test_a_response_with_a_context_from_a_previous_process_is_ignored(nursery: trio.Nursery) -> None:
+    """Each process numbers its contexts from a different, random starting point."""
     first, second = ReadBarriers(10), ReadBarriers(1 << 61)
     contexts = []
     for barriers in (first, second):
@@ -249,7 +247,7 @@ async def test_contexts_begin_at_the_given_number(nursery: trio.Nursery) -> None
 
 
 async def test_barriers_time_out_in_arrival_order(barriers: ReadBarriers, waiters: Waiters) -> None:
-    """This holds even if rounds were given up at different times."""
+    """This holds even if their rounds were abandoned at different times."""
     await waiters.add("a", deadline=1.0)
     begin(barriers, ticks=0)
     await waiters.add("b", deadline=2.0)

@@ -1,4 +1,4 @@
-"""The rate of all snapshots together, and their order."""
+"""The shared bandwidth limit for snapshot transfers, and the queue for send slots."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import trio.testing
 from replikv.peer.snapshots.sending import BURST_S, RateLimiter, SendSlots
 
 
-async def test_bytes_are_spread_over_time(autojump_clock: trio.abc.Clock) -> None:
-    """Senders that sleep as told keep to the rate with any size of chunks. The first bytes may be sent at once."""
+async def test_the_rate_limiter_holds_its_rate_for_any_chunk_size(autojump_clock: trio.abc.Clock) -> None:
+    """A small initial burst is allowed."""
     pacer = RateLimiter(1000)
     started = trio.current_time()
     for size in (50, 100, 4000, 1, 849):
@@ -19,8 +19,8 @@ async def test_bytes_are_spread_over_time(autojump_clock: trio.abc.Clock) -> Non
     assert trio.current_time() - started == pytest.approx(5.0 - BURST_S)
 
 
-async def test_a_long_pause_allows_no_burst(autojump_clock: trio.abc.Clock) -> None:
-    """Late wake-ups do not lower the rate, but a long pause does not allow a burst."""
+async def test_a_long_pause_allows_only_a_small_burst(autojump_clock: trio.abc.Clock) -> None:
+    """The small burst keeps late wakeups from lowering the rate."""
     pacer = RateLimiter(1000)
     await trio.sleep_until(pacer.reserve(1000))
     await trio.sleep(60.0)
@@ -30,8 +30,8 @@ async def test_a_long_pause_allows_no_burst(autojump_clock: trio.abc.Clock) -> N
     assert dues[-1] == pytest.approx(0.04)
 
 
-async def test_turns_come_in_the_order_of_asking(nursery: trio.Nursery) -> None:
-    """A limited number has a turn. A task that is cancelled while it waits is skipped, and takes no turn."""
+async def test_send_slots_are_limited_and_granted_in_fifo_order(nursery: trio.Nursery) -> None:
+    """A task that is cancelled while waiting is skipped, and does not use up a slot."""
     turns = SendSlots(2)
     having: list[str] = []
     scopes = {name: trio.CancelScope() for name in "abcdef"}
@@ -62,8 +62,7 @@ async def test_turns_come_in_the_order_of_asking(nursery: trio.Nursery) -> None:
         pass
 
 
-async def test_a_turn_and_a_cancellation_at_once_lose_no_turn() -> None:
-    """If a task gets its turn at the moment of its cancellation, the next one gets the turn."""
+async def test_a_slot_granted_to_a_task_as_it_is_cancelled_is_not_leaked() -> None:
     turns = SendSlots(1)
     with trio.CancelScope() as scope:
         async with trio.open_nursery() as nursery:
@@ -81,8 +80,10 @@ async def test_a_turn_and_a_cancellation_at_once_lose_no_turn() -> None:
             pass
 
 
-async def test_a_waiting_task_calls_reassure_regularly(autojump_clock: trio.abc.Clock, nursery: trio.Nursery) -> None:
-    """A waiting task calls its ``reassure`` regularly, and keeps its place. If that raises, it loses its place."""
+async def test_a_task_waiting_for_a_slot_calls_its_keepalive_periodically(
+    autojump_clock: trio.abc.Clock, nursery: trio.Nursery
+) -> None:
+    """The task keeps its place in the queue, unless the callback raises."""
     turns = SendSlots(1)
     said: list[float] = []
     gone = False

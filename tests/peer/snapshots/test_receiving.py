@@ -1,4 +1,4 @@
-"""Receiving a snapshot: it is installed completely or not at all, and no sender can block the receiver for ever."""
+"""Receiving a snapshot: it is installed completely or not at all, and no sender can block the receiver forever."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ async def test_a_sender_that_hangs_up_before_anything_came_leaves_nothing_behind
 
 
 async def test_a_sender_that_hangs_up_while_it_waits_is_forgotten(follower: Follower) -> None:
-    """While the peer writes its own snapshot, a sender may leave. A later one gets its place."""
+    """The sender disconnects while the peer is writing a local snapshot. A later sender is then served."""
     await follower.lock.acquire()
     gone = await begin(follower)
     await trio.testing.wait_all_tasks_blocked()
@@ -113,10 +113,10 @@ async def test_a_stalled_sender_gives_way_to_a_newer_leader(follower: Follower, 
         assert ACCEPTED == await finish(stalled, state(3), had=1)
 
 
-async def test_a_silent_sender_does_not_hold_the_receiver_for_ever(
+async def test_a_silent_sender_times_out_and_releases_the_snapshot_lock(
     autojump_clock: trio.abc.Clock, nursery: trio.Nursery
 ) -> None:
-    """The follower's own snapshots wait for the same lock. A sender that sends keep-alive frames may continue."""
+    """The follower's local snapshots need the same lock. A sender that sends keep-alive frames does not time out."""
     follower = Follower(nursery)
     slow = await begin(follower)
     assert NOTHING_YET == await slow.receive()
@@ -131,8 +131,7 @@ async def test_a_silent_sender_does_not_hold_the_receiver_for_ever(
     assert not follower.lock.locked()
 
 
-async def test_a_snapshot_that_is_being_swapped_in_is_not_disturbed(nursery: trio.Nursery) -> None:
-    """After it is durable, later senders wait until it is installed."""
+async def test_later_senders_wait_while_a_durable_snapshot_is_being_installed(nursery: trio.Nursery) -> None:
     follower = Follower(nursery, install=False)
     channel = await begin(follower, term=1)
     assert NOTHING_YET == await channel.receive()
@@ -146,8 +145,8 @@ async def test_a_snapshot_that_is_being_swapped_in_is_not_disturbed(nursery: tri
     assert NOTHING_YET == await other.receive()
 
 
-async def test_an_own_snapshot_waits_until_one_received_is_installed(nursery: trio.Nursery) -> None:
-    """The own snapshot is older, so it is not written at all, and its callers are informed."""
+async def test_a_local_snapshot_waits_for_a_received_one_and_is_then_skipped(nursery: trio.Nursery) -> None:
+    """The local snapshot is older, so it is never written. Its callers are still notified."""
     follower = Follower(nursery, install=False)
     taken: list[SnapshotMetadata] = []
     ended = trio.Event()
@@ -169,9 +168,8 @@ async def test_an_own_snapshot_waits_until_one_received_is_installed(nursery: tr
 
 
 @pytest.mark.parametrize("after", [0, 1, 5])
-async def test_a_snapshot_that_finds_no_room_is_refused(nursery: trio.Nursery, after: int) -> None:
-    """If the disk is full at any point, nothing is kept. When there is room, the next transfer starts from the
-    beginning."""
+async def test_a_snapshot_is_refused_if_the_disk_is_full(nursery: trio.Nursery, after: int) -> None:
+    """Nothing is kept. Once there is space, the next transfer starts from the beginning."""
     storage = WatchedStorage()
     storage.chunks_until_full = after
     follower = Follower(nursery, storage=storage)
@@ -220,8 +218,8 @@ class SlowWriter(SnapshotWriter):
         self._writer.abort()
 
 
-async def test_a_snapshot_in_its_last_sync_is_installed(nursery: trio.Nursery) -> None:
-    """A sync cannot be cancelled, so a sender that comes during it is too late."""
+async def test_a_snapshot_in_its_final_sync_is_installed_even_if_a_newer_sender_arrives(nursery: trio.Nursery) -> None:
+    """A sync cannot be cancelled."""
     storage = SlowStorage()
     follower = Follower(nursery, storage=storage)
     with trio.fail_after(10.0):
@@ -269,8 +267,8 @@ class Machine(StateMachine):
         pass
 
 
-async def test_a_snapshot_that_needs_another_machine_ends_the_peer() -> None:
-    """The error ends the peer, so that the operator sees it."""
+async def test_a_snapshot_that_needs_a_missing_state_machine_stops_the_peer() -> None:
+    """The peer fails with UpgradeRequiredError, so that the operator notices."""
     storage = WatchedStorage()
     source = Replica(Machine())
     source.apply(Envelope(CommandKind.CUSTOM, 0, 0, 0, b"").encode())

@@ -68,8 +68,7 @@ class Stopped(OneWay):
         return ours
 
 
-async def test_a_snapshot_arrives_whole(follower: Follower) -> None:
-    """The receiver has the state on its disk. The sender reports it, and can send another one."""
+async def test_a_sent_snapshot_is_stored_installed_and_reported(follower: Follower) -> None:
     leader = state(1000)
     sending, reports = sender(stored(leader, 9), OneWay(follower))
     await sending.send("b", 3, 9)
@@ -133,8 +132,8 @@ async def test_concurrent_transfers_are_limited(follower: Follower, nursery: tri
     assert list("def") == list(sending.sending)
 
 
-async def test_each_attempt_is_reported_once_also_when_cancelled(follower: Follower) -> None:
-    """This holds before, at and during its turn, and the snapshot file is closed."""
+async def test_a_cancelled_transfer_is_reported_exactly_once(follower: Follower) -> None:
+    """This holds whether the transfer is just starting, waiting for a slot or sending."""
     transport = Stopped(follower, encode_resume(0))
     sending, reports = sender(stored(state(5000), 9), transport, Settings(snapshot_sends_max=1))
     async with trio.open_nursery() as nursery:
@@ -150,7 +149,7 @@ async def test_each_attempt_is_reported_once_also_when_cancelled(follower: Follo
 
 
 async def test_transfers_share_one_rate_limit(autojump_clock: trio.abc.Clock, nursery: trio.Nursery) -> None:
-    """Twice as many take twice as long. A sender that sleeps sends keep-alive frames in time."""
+    """Three transfers take three times as long as one. A throttled sender sends keep-alive frames in time."""
     chunks = list(state(3000).snapshot())
     size = sum(map(len, chunks))
     settings = Settings(snapshot_sends_max=4, snapshot_send_bytes_per_s=max(1, size // 60))
@@ -200,10 +199,10 @@ async def test_both_sides_report_the_progress_of_a_transfer(autojump_clock: trio
     [((), RESPONSE_TIMEOUT_S), ((encode_resume(0),), IDLE_TIMEOUT_S), ((encode_resume(10**6),), RESPONSE_TIMEOUT_S)],
     ids=["never-begins", "takes-nothing", "never-ends"],
 )
-async def test_a_stalled_follower_does_not_block_other_transfers(
+async def test_a_transfer_to_a_stalled_follower_times_out_and_is_reported(
     autojump_clock: trio.abc.Clock, follower: Follower, answers: tuple[bytes, ...], limit_s: float
 ) -> None:
-    """If its process was stopped with an open connection, the transfer ends after a time limit, and is reported."""
+    """A paused process keeps its connection open, and would otherwise block other transfers."""
     transport = Stopped(follower, *answers)
     sending, reports = sender(stored(state(3000), 9), transport)
     started = trio.current_time()
@@ -213,14 +212,13 @@ async def test_a_stalled_follower_does_not_block_other_transfers(
 
 
 @pytest.mark.parametrize("answer", [b"", b"\x01", b"\x01\x00", b"\x07", REFUSED + b"\xff"])
-async def test_an_invalid_answer_ends_the_transfer(follower: Follower, answer: bytes) -> None:
-    """An invalid answer ends the transfer."""
+async def test_an_invalid_response_fails_the_transfer(follower: Follower, answer: bytes) -> None:
     sending, reports = sender(stored(state(1), 9), Stopped(follower, answer))
     await sending.send("b", 1, 9)
     assert [("b", True)] == reports
 
 
-async def test_a_chunk_that_fits_no_frame_is_not_sent(follower: Follower) -> None:
+async def test_a_chunk_larger_than_the_frame_limit_is_not_sent(follower: Follower) -> None:
     """The receiver would close the connection without a reason."""
     storage = VolatileStorage()
     store(storage, [bytes(17 * 1024 * 1024)], 9)
@@ -283,8 +281,9 @@ class Answering:
 
 
 async def test_a_request_over_a_channel_gets_the_newest_snapshot(follower: Follower, nursery: trio.Nursery) -> None:
-    """It gets the header, the chunks and the end. The call returns the sent snapshot, reports nothing to the core, and
-    can be observed meanwhile."""
+    """The requester gets the header, the chunks and the END frame. The call returns the snapshot's metadata, and
+    reports nothing to the Raft core.
+    """
     sending, reports = sender(stored(state(3), 9), OneWay(follower))
     asker = Answering(nursery)
     assert metadata_at(9) == await sending.send_over(asker.ours, 4, 5, "d")
@@ -297,7 +296,6 @@ async def test_a_request_over_a_channel_gets_the_newest_snapshot(follower: Follo
 
 
 async def test_the_digest_covers_skipped_chunks(follower: Follower, nursery: trio.Nursery) -> None:
-    """The digest covers all chunks, also those that are not sent."""
     sending, _ = sender(stored(state(1000), 9), OneWay(follower))
     asker = Answering(nursery, had=5)
     await sending.send_over(asker.ours, 4, 5, "d")
@@ -309,7 +307,7 @@ async def test_the_digest_covers_skipped_chunks(follower: Follower, nursery: tri
 async def test_a_waiting_requester_gets_keep_alive_frames(
     autojump_clock: trio.abc.Clock, follower: Follower, nursery: trio.Nursery
 ) -> None:
-    """It gets keep-alive frames, so that it does not give up."""
+    """Without them, it would time out while waiting for a send slot."""
     transport = Stopped(follower)
     sending, _ = sender(stored(state(1), 9), transport, Settings(snapshot_sends_max=1))
     nursery.start_soon(sending.send, "b", 1, 9)
@@ -324,10 +322,10 @@ async def test_a_waiting_requester_gets_keep_alive_frames(
     assert end_of(state(1).snapshot()) == asker.frames[-1]
 
 
-async def test_a_failed_requested_transfer_ends_with_the_reason(
+async def test_a_failed_requested_transfer_raises_and_frees_its_slot(
     autojump_clock: trio.abc.Clock, follower: Follower, nursery: trio.Nursery
 ) -> None:
-    """If the other side rejects, is silent or leaves, the transfer ends with the reason, and frees its turn."""
+    """The exception tells whether the requester refused, timed out or disconnected."""
     sending, _ = sender(stored(state(1), 9), OneWay(follower), Settings(snapshot_sends_max=1))
     with pytest.raises(SnapshotRefusedError, match="no room"):
         await sending.send_over(Answering(nursery, last=REFUSED + b"no room").ours, 4, 9, "d")

@@ -122,10 +122,10 @@ async def test_an_invalid_snapshot_leaves_an_empty_storage(
 @pytest.mark.parametrize(
     ("frames", "limit_s"), [([], RESPONSE_TIMEOUT_S), ([HEADER, CHUNK + CHUNKS[0]], IDLE_TIMEOUT_S)]
 )
-async def test_a_silent_sender_is_given_up(
+async def test_a_silent_sender_times_out(
     autojump_clock: trio.abc.Clock, tmp_path: Path, frames: list[bytes], limit_s: float
 ) -> None:
-    """A sender that sends keep-alive frames is not."""
+    """Keep-alive frames restart the timeout."""
     storage = WatchedStorage()
     ours, theirs = channel_pair()
     started = trio.current_time()
@@ -144,7 +144,7 @@ async def test_a_silent_sender_is_given_up(
 
 
 async def test_a_joiner_that_is_cancelled_leaves_an_empty_storage(storage: Storage, tmp_path: Path) -> None:
-    """This holds in the middle of a chunk, too."""
+    """It is cancelled in the middle of the transfer."""
     ours, theirs = channel_pair()
     with trio.CancelScope() as scope:
         async with trio.open_nursery() as nursery:
@@ -158,7 +158,6 @@ async def test_a_joiner_that_is_cancelled_leaves_an_empty_storage(storage: Stora
 
 
 async def test_a_joiner_with_a_full_disk_raises_the_disk_error(nursery: trio.Nursery, tmp_path: Path) -> None:
-    """The caller gets the error of the disk unchanged."""
     storage = WatchedStorage()
     for chunks in (0, 5):
         storage.chunks_until_full = chunks
@@ -170,7 +169,7 @@ async def test_a_joiner_with_a_full_disk_raises_the_disk_error(nursery: trio.Nur
         expect_empty(storage, tmp_path)
 
 
-async def test_an_initialized_storage_takes_no_first_snapshot() -> None:
+async def test_an_initialized_storage_rejects_an_initial_snapshot() -> None:
     """Its log would contradict the snapshot."""
     storage = WatchedStorage()
     storage.initialize(IDENTITY, SnapshotMetadata(0, 0, metadata_at(0).membership))
@@ -178,8 +177,9 @@ async def test_an_initialized_storage_takes_no_first_snapshot() -> None:
         await receive_initial_snapshot(channel_pair()[0], storage)
 
 
-async def test_the_sender_may_be_gone_by_the_end(nursery: trio.Nursery) -> None:
-    """After the snapshot is complete and durable, the sender is not needed any more."""
+async def test_a_complete_snapshot_is_kept_if_the_sender_disconnects_before_the_final_ack(
+    nursery: trio.Nursery,
+) -> None:
     storage = WatchedStorage()
     ours, theirs = channel_pair()
 

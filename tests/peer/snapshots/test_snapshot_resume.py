@@ -106,7 +106,9 @@ async def test_a_new_leader_resumes_the_transfer_of_the_old_one(
 
 
 async def test_differing_chunks_of_two_senders_are_detected(autojump_clock: trio.abc.Clock, follower: Follower) -> None:
-    """The digest is wrong, so nothing is installed or kept. The next attempt starts from the beginning and succeeds."""
+    """The digest does not match, so nothing is installed or kept. The next attempt starts from the beginning and
+    succeeds.
+    """
     await break_off(follower, list(state(2000, value=1).snapshot())[:7])
     transport = OneWay(follower)
     sending, reports = sender(stored(LARGE, 9), transport)
@@ -124,7 +126,6 @@ async def test_differing_chunks_of_two_senders_are_detected(autojump_clock: trio
 async def test_a_wrong_number_of_chunks_is_detected(
     autojump_clock: trio.abc.Clock, follower: Follower, frames: list[bytes]
 ) -> None:
-    """The number of chunks is checked as well."""
     await break_off(follower, CHUNKS[:7])
     channel = await begin(follower)
     assert encode_resume(7) == await channel.receive()
@@ -173,8 +174,9 @@ async def test_kept_chunks_expire(autojump_clock: trio.abc.Clock, follower: Foll
     assert ACCEPTED == await finish(channel, LARGE)
 
 
-async def test_the_retention_of_chunks_is_a_setting(autojump_clock: trio.abc.Clock, nursery: trio.Nursery) -> None:
-    """The time counts from the loss of the sender."""
+async def test_chunks_are_kept_for_snapshot_resume_s_after_the_sender_is_lost(
+    autojump_clock: trio.abc.Clock, nursery: trio.Nursery
+) -> None:
     follower = Follower(nursery, settings=Settings(snapshot_resume_s=5.0))
     await break_off(follower, CHUNKS[:7])
     await trio.sleep(4.9)
@@ -191,7 +193,7 @@ async def test_a_sender_of_an_earlier_term_cannot_resume(autojump_clock: trio.ab
 
 
 async def test_a_stopping_peer_discards_the_kept_chunks(autojump_clock: trio.abc.Clock) -> None:
-    """No sender can continue after the end of the peer."""
+    """A transfer cannot be resumed after the peer has stopped."""
     async with trio.open_nursery() as nursery:
         follower = Follower(nursery)
         await break_off(follower, CHUNKS[:7])
@@ -202,7 +204,6 @@ async def test_a_stopping_peer_discards_the_kept_chunks(autojump_clock: trio.abc
 
 
 async def test_a_lost_last_frame_is_resent_alone(autojump_clock: trio.abc.Clock, follower: Follower) -> None:
-    """If only the last frame is missing, only that is sent."""
     await break_off(follower, CHUNKS)
     transport = OneWay(follower)
     sending, _ = sender(stored(LARGE, 9), transport)

@@ -52,8 +52,9 @@ def log(last: int, *, snapshot: int, compacted: int = 0, data: int = 76) -> Memo
 def test_a_snapshot_keeps_a_bounded_tail_of_the_log(
     image: MemoryStorage, entries: int, size: int, expected: int
 ) -> None:
-    """Entries for followers that lag a little stay, within a limit in bytes, and so do all entries that are not in the
-    snapshot."""
+    """Trailing entries are kept for slightly lagging followers, up to a limit in count and bytes. Entries after the
+    snapshot are always kept.
+    """
     settings = Settings(trailing_entries=entries, trailing_bytes=size)
     assert ENTRY_OVERHEAD_BYTES == 24
     assert expected == compactable_index(image, settings)
@@ -97,11 +98,10 @@ async def test_a_small_state_is_snapshotted_before_its_log_dwarfs_it(limit, stat
     assert [False, True] == [taker.due(0, entries - 1), taker.due(0, entries)]
 
 
-async def test_a_large_state_is_not_written_again_for_a_little_log(
+async def test_the_size_trigger_waits_until_the_log_is_as_large_as_the_last_snapshot(
     autojump_clock: trio.abc.Clock, nursery: trio.Nursery
 ) -> None:
-    """The log must become as large as the last snapshot, so that the cost stays in proportion. There is one snapshot at
-    a time."""
+    """This keeps the cost of snapshots proportional to the volume of writes."""
     taken: list[SnapshotMetadata] = []
     storage = VolatileStorage()
     taker = SnapshotTaker(storage, Settings(snapshot_log_bytes=1000), trio.Lock(), taken.append, lambda: None)
@@ -126,10 +126,10 @@ class FullStorage(VolatileStorage):
         return super().create_snapshot(metadata)
 
 
-async def test_a_snapshot_that_finds_no_room_is_tried_again(
+async def test_a_snapshot_that_fails_on_a_full_disk_is_retried(
     autojump_clock: trio.abc.Clock, nursery: trio.Nursery
 ) -> None:
-    """This happens later, even without new entries. Waiting callers get the reason of the failure."""
+    """It is retried after a delay, even without new entries. Waiting callers get the error."""
     storage = FullStorage()
     taken: list[SnapshotMetadata] = []
     ended: list[float] = []
@@ -155,7 +155,7 @@ async def test_a_snapshot_that_finds_no_room_is_tried_again(
 
 
 async def test_chunks_are_taken_in_slices() -> None:
-    """Other tasks run in between, and the size of a slice is limited. An empty list is the end."""
+    """Other tasks run in between, and the size of a slice is limited. An empty list marks the end."""
     turns = 0
 
     async def others() -> None:

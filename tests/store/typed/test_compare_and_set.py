@@ -44,7 +44,7 @@ async def test_a_replica_that_has_not_received_the_expected_value_yet_still_matc
         assert await behind.compare_and_set("ann", Session(), Session(hits=1))
 
 
-async def test_an_old_record_that_gets_a_new_default_at_each_read_needs_replace(store):
+async def test_an_old_record_with_a_random_default_needs_replace_instead_of_compare_and_set(store):
     @dataclasses.dataclass
     class Tagged(Stock):
         tags: list[str] = dataclasses.field(default_factory=list)

@@ -111,14 +111,12 @@ def test_mismatched_values_are_not_converted(kind: Any, part: Any, fields: dict[
 
 @kinds
 def test_unknown_fields_may_be_ignored_and_versions_upgraded(kind: Any, part: Any) -> None:
-    """As with dataclasses."""
     one = schema(kind, version=2, upgrade={1: lambda fields: fields | {"name": "b"}}, ignore_unknown=True)
     assert kind(name="b") == one.decode("key", {VERSION_ENTRY: 1, "more": 1})
 
 
 @kinds
 def test_objects_of_other_classes_are_refused(kind: Any, part: Any) -> None:
-    """Objects of subclasses and other classes are rejected."""
     with pytest.raises(SchemaError, match=f"'key' cannot be stored: expected {kind.__name__}, found {part.__name__}"):
         schema(kind).encode("key", part())
 
@@ -151,16 +149,15 @@ def test_an_object_that_could_not_be_read_back_is_refused(value: Any, reason: st
 
 
 @pytest.mark.parametrize(("kind", "library"), [(Struct, "msgspec"), (Model, "pydantic")])
-def test_a_library_that_is_missing_is_named(kind: Any, library: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The error names what to install."""
+def test_the_error_for_a_missing_library_names_the_extra_to_install(
+    kind: Any, library: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setitem(sys.modules, library, None)
     with pytest.raises(ConfigurationError, match=rf"needs {library}, which .* install replikv\[{library}\]"):
         schema(kind)
 
 
 def test_pydantic_1_models_are_refused() -> None:
-    """They are recognised, and rejected with a reason."""
-
     class Old(pydantic.v1.BaseModel):
         name: str
 

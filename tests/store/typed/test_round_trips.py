@@ -186,7 +186,7 @@ def test_other_everyday_fields_are_read_back_equal(class_with, kind, value):
     assert record == read(type(record), stored(record))
 
 
-def test_a_validator_can_restore_the_zone_in_the_hour_that_repeats():
+def test_a_validator_can_restore_the_zone_in_the_ambiguous_daylight_saving_hour():
     model = model_with(Annotated[datetime, pydantic.AfterValidator(lambda value: value.astimezone(BERLIN))])
     record = model(field=datetime(2030, 10, 27, 2, 30, tzinfo=BERLIN))
     assert record == read(model, stored(record))
@@ -218,7 +218,7 @@ def test_a_path_in_an_untyped_field_is_refused(class_with):
         (dataclass_with, Annotated[datetime, BERLIN], datetime.max.replace(tzinfo=UTC), "cannot be expressed"),
     ],
 )
-def test_a_value_that_would_not_survive_is_refused(class_with, kind, value, reason):
+def test_a_value_that_would_not_round_trip_is_rejected(class_with, kind, value, reason):
     with pytest.raises(SchemaError, match=reason):
         stored(class_with(kind)(field=value))
 

@@ -1,4 +1,4 @@
-"""How objects of a class are stored, and which values are read as such objects."""
+"""How instances of a class are stored, and which stored values can be read back as instances."""
 
 # ruff: noqa: DTZ001, RUF009, UP007, UP045  # forms that users write are what is tested
 
@@ -153,7 +153,7 @@ def returned(record_class: type[T], value: T) -> T:
 
 
 def test_an_object_is_stored_as_a_dict_of_its_fields() -> None:
-    """It has the version, and nested objects are dicts without it. So untyped readers can read it."""
+    """Only the top-level dict carries the schema version. Untyped readers can read this form too."""
     value = Everything("a", home=Address("there", Zip("12")), by_level={Level.HIGH: [Colour.BLUE]})
     plain = through_the_map(schema(Everything, version=3).encode("key", value))
     assert 3 == plain[VERSION_ENTRY]
@@ -210,8 +210,8 @@ def test_objects_round_trip(value: Everything) -> None:
     assert [type(getattr(value, name)) for name in names] == [type(getattr(back, name)) for name in names]
 
 
-def test_equal_sets_are_stored_alike() -> None:
-    """If stored elements have no hash, they are sorted by their bytes."""
+def test_equal_sets_have_the_same_stored_form() -> None:
+    """Elements whose stored form is unhashable are sorted by their encoded bytes."""
     elements = [Address(name) for name in "abcdefgh"]
     stored = [
         schema(Everything).encode("k", Everything("", visited=set(order))) for order in (elements, elements[::-1])
@@ -220,8 +220,6 @@ def test_equal_sets_are_stored_alike() -> None:
 
 
 def test_attrs_classes_keep_their_aliases_and_validators() -> None:
-    """Their own names for ``__init__`` and their validators are respected. Their library is not imported for other
-    classes."""
     value = Machine("a", secret=5, parts=[Machine("b", volts=12)])
     assert value == returned(Machine, value)
     assert {"name", "_secret", "parts", "volts", VERSION_ENTRY} == schema(Machine).encode("key", value).keys()
@@ -253,14 +251,14 @@ class Number:
 
 
 def test_an_int_stays_an_int_in_a_union_with_float() -> None:
-    """In a union of both, it stays an int of any size, whatever their order."""
+    """This holds for an int of any size, and for either order of the union's members."""
     for number in (2**60 + 1, 1.5):
         again = returned(Number, Number(number, number))
         assert [(type(number), number)] * 2 == [(type(again.value), again.value), (type(again.other), again.other)]
 
 
-def test_floats_are_numbers() -> None:
-    """An int fits a float field, as for a type checker, and is read as a float, if that is the same number."""
+def test_a_float_field_accepts_an_int_that_it_can_represent_exactly() -> None:
+    """Type checkers accept an int there too. It is read back as a float."""
     assert math.isclose(1.0, returned(Everything, Everything("", ratio=1)).ratio)
     assert isinstance(returned(Everything, Everything("", ratio=1)).ratio, float)
     for number in (2**53 + 1, 10**400):
@@ -315,7 +313,6 @@ def test_a_mismatched_stored_value_is_reported_in_detail(fields: dict[Any, Any],
 
 @pytest.mark.parametrize("stored", [None, [], "text", 5])
 def test_a_stored_non_dict_is_reported_with_its_type(stored: object) -> None:
-    """The error has the type of the stored value."""
     with pytest.raises(SchemaError, match="of 'k' is not a valid User: expected a dict of its fields, found"):
         schema(User).decode("k", stored)
 
@@ -331,7 +328,7 @@ def test_a_stored_non_dict_is_reported_with_its_type(stored: object) -> None:
     ],
 )
 def test_a_put_checks_the_annotations(value: Any, reason: str) -> None:
-    """The put checks the annotations, so that no later read fails."""
+    """Otherwise a later read would fail."""
     with pytest.raises(SchemaError, match=f"'ann' cannot be stored: {reason}") as caught:
         schema(User).encode("ann", value)
     assert value is caught.value.value
@@ -361,8 +358,8 @@ def full_name(fields: dict[str, Any]) -> dict[str, Any]:
     return {"name": f"{fields.pop('first')} {fields.pop('last')}", **fields}
 
 
-def test_older_versions_become_the_present_one() -> None:
-    """They are upgraded step by step, from version 0 for untyped values. The stored value stays the same."""
+def test_older_schema_versions_are_upgraded_on_read() -> None:
+    """Upgrades run one version at a time, starting from 0 for untyped values. The stored value is not modified."""
     upgrades = {0: lambda fields: {"first": fields["vorname"], "last": ""}, 1: full_name, 2: lambda f: {**f, "age": 1}}
     one = schema(User, version=3, upgrade=upgrades)
     first = {VERSION_ENTRY: 1, "first": "Ann", "last": "Lee"}
@@ -389,14 +386,14 @@ def test_older_versions_become_the_present_one() -> None:
         ({VERSION_ENTRY: 0}, "schema-version: expected an int of at least 1, found int 0"),
     ],
 )
-def test_versions_that_do_not_fit_are_refused(stored: dict[str, Any], reason: str) -> None:
+def test_a_stored_version_that_cannot_be_upgraded_is_rejected(stored: dict[str, Any], reason: str) -> None:
     """This covers a newer version, one without an upgrade, and a failing upgrade."""
     with pytest.raises(SchemaError, match=reason):
         schema(User, version=3, upgrade={2: full_name}).decode("key", stored)
 
 
-def test_an_upgrade_that_returns_no_dict_is_an_error() -> None:
-    """For example one that changes the fields in place, and returns None."""
+def test_an_upgrade_must_return_a_dict() -> None:
+    """A typical mistake is to modify the fields in place and return None."""
     with pytest.raises(SchemaError, match="the upgrade from version 1 must return a dict, not None"):
         schema(User, version=2, upgrade={1: lambda _: None}).decode("key", {VERSION_ENTRY: 1})
 
@@ -490,8 +487,8 @@ def test_a_class_that_cannot_be_stored_is_refused(record_class: Any, reason: str
         schema(record_class)
 
 
-def test_annotations_that_cannot_be_read_are_refused() -> None:
-    """The annotation has a local name of the function that defines the class."""
+def test_unresolvable_annotations_are_rejected() -> None:
+    """The annotation refers to a name that is local to the function that defines the class."""
 
     @dataclasses.dataclass
     class Local:
@@ -523,7 +520,9 @@ class PlainMeeting:
 
 
 def test_a_datetime_keeps_the_zone_that_its_field_is_annotated_with() -> None:
-    """It has the rules of the zone. The stored value is an ordinary datetime, which older peers can read and write."""
+    """The value that is read follows the zone's daylight saving rules. The stored value is an ordinary datetime, which
+    older peers can read and write.
+    """
     schema, plain = Schema(Meeting, 1, {}, False), Schema(PlainMeeting, 1, {}, False)
     winter = datetime.datetime(2024, 3, 30, 12, tzinfo=BERLIN)
     for writer, value in ((schema, Meeting(winter, winter)), (plain, PlainMeeting(winter, winter))):
@@ -545,7 +544,7 @@ def test_a_datetime_keeps_the_zone_that_its_field_is_annotated_with() -> None:
 
 
 def test_a_naive_datetime_is_refused_for_a_field_with_a_zone() -> None:
-    """Its moment is unknown, so puts and reads reject it."""
+    """It does not identify an instant, so both puts and reads reject it."""
     schema = Schema(Meeting, 1, {}, False)
     naive = datetime.datetime(2024, 3, 30, 12)
     with pytest.raises(SchemaError, match=r"Meeting\.start: expected datetime with a time zone, for Europe/Berlin"):

@@ -1,4 +1,4 @@
-"""The map of one class: the interface of the store with objects, also for type checkers."""
+"""Typed maps: the store's API for instances of one class, including its static types."""
 
 from __future__ import annotations
 
@@ -43,15 +43,14 @@ def users(store: Store) -> TypedStore[User]:
     return store.typed("users/", User)
 
 
-async def test_changes_mark_the_end_of_a_revision(users: TypedStore[User]) -> None:
-    """As those of the store."""
+async def test_typed_changes_mark_the_end_of_a_revision(users: TypedStore[User]) -> None:
     async with users.watch() as changes:
         await users.update({"ann": ANN, "bob": BOB})
         assert [False, True] == [(await anext(changes)).last for _ in range(2)]
 
 
-async def test_operations_take_and_give_objects(store: Store, users: TypedStore[User]) -> None:
-    """Each operation has the semantics of the store."""
+async def test_operations_accept_and_return_objects(store: Store, users: TypedStore[User]) -> None:
+    """Each operation has the same semantics as on the untyped store."""
     assert 1 == await users.put("ann", ANN)
     assert {VERSION_ENTRY: 1, "name": "Ann", "age": 30} == store["users/ann"]
     assert ANN == users["ann"] == await users.get("ann")
@@ -77,7 +76,6 @@ async def test_operations_take_and_give_objects(store: Store, users: TypedStore[
 
 
 async def test_local_reads_have_sorted_relative_keys(store: Store, users: TypedStore[User]) -> None:
-    """Keys are relative to the prefix, and sorted."""
     await store.put("other", 1)
     await users.update({"ann": ANN, "bob": BOB})
     assert ["ann", "bob"] == list(users) == list(users.keys())
@@ -96,8 +94,8 @@ async def test_local_reads_have_sorted_relative_keys(store: Store, users: TypedS
     assert {VERSION_ENTRY: 1, "name": "Ann", "age": 30} == users.untyped["ann"]
 
 
-async def test_nothing_is_proposed_that_does_not_fit(store: Store, users: TypedStore[User]) -> None:
-    """If one value of an update does not fit, none is put."""
+async def test_a_value_that_does_not_match_the_schema_is_never_proposed(store: Store, users: TypedStore[User]) -> None:
+    """If one value in an update is invalid, none is written."""
     wrong = User(5)  # type: ignore[arg-type]  # the point
     for attempt in (
         users.put("k", wrong),
@@ -122,7 +120,7 @@ class Heap:
 
 @pytest.mark.slow
 async def test_an_object_that_is_far_too_large_is_refused_at_once(store: Store) -> None:
-    """It is rejected before its items are checked, which do not fit, either."""
+    """The size is checked before the items, which are also invalid here."""
     heaps = store.typed("heaps/", Heap)
     far: Any = [None] * (store._settings.value_bytes_max + 1)
     for heap in (Heap(far), Heap([far]), Heap(names=dict.fromkeys(map(str, range(len(far)))))):  # type: ignore[arg-type]  # the point
@@ -157,7 +155,7 @@ async def test_a_mismatched_stored_value_raises_and_can_be_corrected(store: Stor
 
 
 async def test_compare_and_set_accepts_an_object_that_was_read(store: Store) -> None:
-    """It succeeds even if the value is stored in another form than a new put would have."""
+    """It succeeds even if the stored form differs from what a new put would write."""
     users = store.typed("", User, version=2, upgrade={1: lambda fields: fields | {"age": 7}}, ignore_unknown=True)
     await store.update({"old": {VERSION_ENTRY: 1, "name": "Ann"}, "more": {VERSION_ENTRY: 2, "name": "Bob", "hat": 1}})
     assert await users.compare_and_set("old", users["old"], User("Ann", 8))
@@ -177,8 +175,8 @@ class Sensor:
     readings: list[float] = dataclasses.field(default_factory=list)
 
 
-async def test_compare_and_set_of_an_object_with_a_nan(store: Store) -> None:
-    """The nan that was read equals the stored one, so a loop of reading and setting ends."""
+async def test_compare_and_set_matches_an_object_that_contains_a_nan(store: Store) -> None:
+    """Otherwise a read-modify-write loop would never finish."""
     old, sensors = store.typed("sensors/", Sensor), store.typed("sensors/", Sensor, version=2, upgrade={1: dict})
     await old.put("1", Sensor("roof", readings=[1.0, math.nan]))
     was = sensors["1"]
@@ -209,8 +207,8 @@ async def test_on_error_skips_mismatched_values(store: Store, users: TypedStore[
     ]
 
 
-async def test_an_on_error_that_raises_ends_the_loop(store: Store, users: TypedStore[User]) -> None:
-    """It must be a plain function, so an async one is rejected."""
+async def test_an_exception_from_on_error_propagates_to_the_reader(store: Store, users: TypedStore[User]) -> None:
+    """``on_error`` must be a plain function, so an async one is rejected."""
     await store.put("users/bad", 1)
 
     def stop(error: SchemaError) -> None:
@@ -228,8 +226,10 @@ async def test_an_on_error_that_raises_ends_the_loop(store: Store, users: TypedS
             call(on_error=wait)
 
 
-async def test_a_watch_gives_typed_changes(store: Store, users: TypedStore[User]) -> None:
-    """A value that does not fit is raised in its place, and the watch continues after it."""
+async def test_a_watch_yields_typed_changes(store: Store, users: TypedStore[User]) -> None:
+    """A value that does not match the schema raises SchemaError instead of being yielded, and the watch then
+    continues.
+    """
     await users.put("ann", ANN)
     async with users.watch(snapshot=True) as changes:
         assert TypedChange("ann", ANN, None, 1, "put") == await anext(changes)
@@ -250,7 +250,9 @@ async def test_a_watch_gives_typed_changes(store: Store, users: TypedStore[User]
 
 
 async def test_typed_changes_have_typed_entries(store: Store, users: TypedStore[User]) -> None:
-    """Also the entry before, unless its value does not fit. Progress can be requested, as of any watch."""
+    """The previous entry is typed too, or is None if it does not match the schema. Progress can be requested as on any
+    watch.
+    """
     await store.put("users/ann", "bad")
     async with users.watch() as changes:
         await users.put("ann", ANN)
@@ -264,8 +266,8 @@ async def test_typed_changes_have_typed_entries(store: Store, users: TypedStore[
     assert [ANN] == list(users.values(revision=2))
 
 
-async def test_a_subscription_gives_typed_changes(store: Store, users: TypedStore[User]) -> None:
-    """``on_error`` gets the errors of values that do not fit; the next change follows. The callback may be async."""
+async def test_a_subscription_delivers_typed_changes(store: Store, users: TypedStore[User]) -> None:
+    """Schema errors go to ``on_error``, and delivery continues with the next change. The callback may be async."""
     told: list[TypedChange[User]] = []
     errors: list[Exception] = []
 
@@ -314,7 +316,6 @@ async def test_a_watch_takes_the_options_of_the_store(
 
 @pytest.mark.completeness
 def test_the_tests_cover_all_watch_options() -> None:
-    """The tests cover all options of watches and subscriptions."""
     names = {name for options in OPTIONS for name in options}
     for typed, plain, others in (
         (TypedStore.watch, Store.watch, {"snapshot"}),
@@ -342,7 +343,7 @@ async def test_reads_take_the_options_of_the_store(users: TypedStore[User], opti
 
 
 async def test_readers_get_copies_of_objects(users: TypedStore[User]) -> None:
-    """Changes of an object after a read or a put do not change the stored value."""
+    """Mutating an object after a read or a put does not change the stored value."""
     ann = User("Ann")
     await users.put("ann", ann)
     ann.age = 99
@@ -406,7 +407,7 @@ async def test_every_call_that_sets_a_key_applies_its_lease(users: TypedStore[Us
 
 
 async def test_leases_and_filters_work_as_in_the_store(store: Store, users: TypedStore[User]) -> None:
-    """Every put accepts a lease, and a watch accepts a key, a range, kinds and marks."""
+    """Every write accepts a lease, and a watch accepts a key, a range, kinds and progress notifications."""
     told: list[str] = []
     async with (
         users.watch(key="ann", kinds={"put"}) as changes,

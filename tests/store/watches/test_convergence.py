@@ -32,7 +32,7 @@ async def test_a_lagging_watch_buffers_little_and_answers_a_progress_request_las
         assert mark(3000) == await anext(changes)
 
 
-async def test_a_watch_fails_once_its_changes_are_gone(store, replicator):
+async def test_a_lagging_watch_fails_once_its_missed_changes_are_compacted(store, replicator):
     async with store.watch() as changes:
         burst(replicator)
         forget_history(replicator)
@@ -53,7 +53,7 @@ async def test_closing_a_watch_interrupts_the_wait_for_its_bookmark(store, repli
     assert 0 == hub.watches
 
 
-async def test_a_gap_is_closed_with_its_net_effect_and_then_reported(store, replicator):
+async def test_a_subscription_gets_the_net_changes_of_a_gap_and_then_an_error(store, replicator):
     lease, calls = await store.grant_lease(60), []
     await store.update({"s/same": 1, "s/changed": 1, "s/deleted": 1})
     await store.put("s/leased", 1, lease=lease)
@@ -78,7 +78,7 @@ async def test_a_gap_is_closed_with_its_net_effect_and_then_reported(store, repl
 
 
 @pytest.mark.parametrize(("keys", "deleted"), [(250, ["k0"]), (260, [])])
-async def test_only_a_large_subscription_can_miss_deletions_and_then_says_so(store, replicator, keys, deleted):
+async def test_only_a_large_subscription_can_miss_deletions_and_its_error_says_so(store, replicator, keys, deleted):
     replicator.replica.keyspace.pinned_bytes_max = 1000
     await store.update({f"k{number}": 0 for number in range(keys)})
     changes, errors = [], []

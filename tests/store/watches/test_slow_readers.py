@@ -1,4 +1,4 @@
-"""Watches whose readers are slow or idle: buffers, coalescing, and marks of progress."""
+"""Watches with slow or idle readers: buffering, coalescing, and progress notifications."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from replikv.store.watches.watch import Watch, WatchOptions
 
 
 async def test_slow_reader_lags_and_resumes(store: Store, replicator: LocalReplicator) -> None:
-    """The changes that fit come first, then LaggedError; since= its revision continues without a gap."""
+    """The buffered changes come first, then LaggedError. Passing its revision as ``since`` resumes without a gap."""
     async with store.watch(buffer=3) as changes:
         replicator.sweep(*(put("key", number) for number in range(1, 11)))
         assert [("key", number, number) for number in (1, 2, 3)] == await take(changes, 3)
@@ -36,8 +36,10 @@ async def test_slow_reader_lags_and_resumes(store: Store, replicator: LocalRepli
         assert [("key", number, number) for number in range(4, 11)] == await take(changes, 7)
 
 
-async def test_lagging_ends_with_a_whole_revision(store: Store, replicator: LocalReplicator) -> None:
-    """No part of a revision that does not fit is given; revisions without a match count as given."""
+async def test_a_lagging_watch_stops_at_a_revision_boundary(store: Store, replicator: LocalReplicator) -> None:
+    """No part of a revision that overflows the buffer is delivered. Revisions without a matching change count as
+    delivered.
+    """
     async with store.watch("a", buffer=3) as changes:
         replicator.sweep(put("a", 1), put("b", 1), update(a1=1, a2=2, a3=3))
         assert [("a", 1, 1)] == await take(changes, 1)
@@ -48,17 +50,17 @@ async def test_lagging_ends_with_a_whole_revision(store: Store, replicator: Loca
         assert [("a1", 1, 3), ("a2", 2, 3), ("a3", 3, 3)] == await take(changes, 3)
 
 
-async def test_revision_larger_than_the_buffer_is_taken_by_an_empty_one(
+async def test_an_empty_buffer_accepts_a_revision_that_exceeds_its_size(
     store: Store, replicator: LocalReplicator
 ) -> None:
-    """Otherwise a watch with a small buffer could never continue."""
+    """Otherwise a watch with a small buffer could never get past that revision."""
     async with store.watch(buffer=1) as live, store.watch(since=0, buffer=1) as past:
         replicator.sweep(update(a=1, b=2, c=3))
         assert [("a", 1, 1), ("b", 2, 1), ("c", 3, 1)] == await take(live, 3) == await take(past, 3)
 
 
 async def test_slow_reader_stalls_nothing_else(store: Store) -> None:
-    """Puts and other watches continue, and the memory for its changes is limited."""
+    """Puts and other watches continue, and the slow watch's buffer stays bounded."""
     async with store.watch(buffer=5) as slow, store.watch(buffer=5) as quick:
         for number in range(1, 101):
             await store.put("key", number)
@@ -67,9 +69,8 @@ async def test_slow_reader_stalls_nothing_else(store: Store) -> None:
 
 
 async def test_reader_of_a_busy_map_keeps_up(store: Store, autojump_clock: trio.abc.Clock) -> None:
-    """Dozens of changes are applied per turn, and the reader takes as many: a buffer of two sweeps is enough.
-
-    Its steps are checkpoints, and other tasks run.
+    """Dozens of changes are applied per driver iteration, and the reader takes as many, so a buffer for two iterations
+    is enough. Its reads are still checkpoints, so other tasks run.
     """
     async with store.watch(buffer=100) as changes, trio.open_nursery() as nursery:
 
@@ -83,10 +84,10 @@ async def test_reader_of_a_busy_map_keeps_up(store: Store, autojump_clock: trio.
     assert list(range(1, 5001)) == revisions
 
 
-async def test_steps_without_a_pause_are_bounded(
+async def test_readers_take_a_bounded_number_of_changes_without_yielding(
     store: Store, hub: WatchHub, replicator: LocalReplicator, autojump_clock: trio.abc.Clock
 ) -> None:
-    """All readers together have so many steps; then each change costs a turn."""
+    """All readers share a budget of ``SPARE_STEPS`` changes. After that, every change yields to other tasks."""
     turns = 0
 
     async def count_turns() -> None:
@@ -105,8 +106,8 @@ async def test_steps_without_a_pause_are_bounded(
     assert 0 == hub.spare_steps
 
 
-async def test_a_cancelled_step_consumes_no_buffered_change(store: Store, replicator: LocalReplicator) -> None:
-    """A step without a pause is cancelled, too."""
+async def test_a_cancelled_anext_consumes_no_buffered_change(store: Store, replicator: LocalReplicator) -> None:
+    """Cancellation applies even to a read that would not yield to other tasks."""
     async with store.watch() as changes:
         replicator.sweep(put("a", 1), put("a", 2), put("a", 3))
         await take(changes, 2)
@@ -119,7 +120,7 @@ async def test_a_cancelled_step_consumes_no_buffered_change(store: Store, replic
 
 @pytest.mark.slow
 async def test_a_thousand_readers_take_turns(store: Store, replicator: LocalReplicator) -> None:
-    """Each has its first change before any has read all of its changes."""
+    """Every reader gets its first change before any reader gets its last."""
     order: list[int] = []
 
     async def read(number: int, changes: Watch) -> None:
@@ -143,13 +144,10 @@ async def test_a_thousand_readers_take_turns(store: Store, replicator: LocalRepl
 # -- coalesce ----------------------------------------------------------------------------------------------------------
 
 
-async def test_coalesced_changes_are_the_newest_with_the_last_value_given(
+async def test_coalescing_keeps_the_newest_change_per_key_and_the_oldest_previous_value(
     store: Store, replicator: LocalReplicator
 ) -> None:
-    """One change of each key waits, at its own revision, so revisions ascend.
-
-    Its previous value is that of the oldest merged change.
-    """
+    """Each coalesced change keeps its own revision, so revisions are still delivered in ascending order."""
     replicator.sweep(put("a", 1), put("b", 1))
     async with store.watch(coalesce=True, snapshot=True, buffer=3) as changes:
         await take(changes, 2)
@@ -164,9 +162,8 @@ async def test_coalesced_changes_are_the_newest_with_the_last_value_given(
 
 
 async def test_creations_and_deletions_are_coalesced(store: Store, replicator: LocalReplicator) -> None:
-    """A key that was made and deleted gives a delete without a previous value.
-
-    A key that was deleted and made again had one.
+    """A key that is created and then deleted yields a delete without a previous value. A key that is deleted and then
+    recreated yields a put with its old value as the previous one.
     """
     replicator.sweep(put("b", 1))
     async with store.watch(coalesce=True) as changes:
@@ -176,8 +173,10 @@ async def test_creations_and_deletions_are_coalesced(store: Store, replicator: L
         ]
 
 
-async def test_coalescing_watch_lags_by_keys_only(store: Store, replicator: LocalReplicator) -> None:
-    """However many changes: not before more keys than the buffer holds have changed."""
+async def test_a_coalescing_watch_lags_only_when_too_many_distinct_keys_change(
+    store: Store, replicator: LocalReplicator
+) -> None:
+    """The buffer size limits the number of pending keys, not the number of changes."""
     async with store.watch(coalesce=True, buffer=2) as changes:
         replicator.sweep(*(put("ab"[number % 2], number) for number in range(1, 5001)))
         assert [("b", 4999, 4999), ("a", 5000, 5000)] == await take(changes, 2)
@@ -188,17 +187,19 @@ async def test_coalescing_watch_lags_by_keys_only(store: Store, replicator: Loca
         assert 5003 == caught.value.revision
 
 
-async def test_coalesced_revision_larger_than_the_buffer_may_be_changed_again(
+async def test_an_overfull_coalescing_buffer_still_accepts_changes_to_its_pending_keys(
     store: Store, replicator: LocalReplicator
 ) -> None:
-    """Nothing more waits because of that."""
+    """Such a change does not increase the number of pending changes."""
     async with store.watch(coalesce=True, buffer=1) as changes:
         replicator.sweep(update(a=1, b=1, c=1), put("b", 2))
         assert [("a", 1, 1), ("c", 1, 1), ("b", 2, 2)] == await take(changes, 3)
 
 
-async def test_a_change_has_the_whole_entry_and_the_one_before(store: Store) -> None:
-    """With revisions, version and lease; None where there is none, and before it only if previous values are wanted."""
+async def test_a_change_carries_the_current_and_previous_entries(store: Store) -> None:
+    """Entries include revisions, version and lease, and are None if the key does not exist. ``previous=False`` omits
+    the previous entry.
+    """
     lease = await store.grant_lease(10)
     async with store.scoped("s/").watch() as changes, store.watch(previous=False) as short:
         await store.put("s/k", "one", lease=lease)
@@ -211,8 +212,8 @@ async def test_a_change_has_the_whole_entry_and_the_one_before(store: Store) -> 
         assert [None] * 3 == [(await anext(short)).previous_entry for _ in range(3)]
 
 
-async def test_the_state_has_the_entries_of_its_keys(store: Store) -> None:
-    """The changes have the revision of the state, their entries the revisions of the keys."""
+async def test_snapshot_changes_carry_the_entries_of_their_keys(store: Store) -> None:
+    """Each change has the snapshot's revision, while its entry has the key's own revisions."""
     for key in ("a", "a", "b"):
         await store.put(key, 0)
     async with store.watch(snapshot=True) as changes:
@@ -225,9 +226,8 @@ async def test_the_state_has_the_entries_of_its_keys(store: Store) -> None:
 
 
 async def test_progress_is_sent_on_request(store: Store) -> None:
-    """One mark, with the newest revision, after all changes.
-
-    Another one after the next request, though nothing has changed.
+    """Pending requests yield one notification with the latest revision, after all changes. A later request yields
+    another, even if nothing has changed.
     """
     async with store.watch("a") as changes:
         await store.put("a", 1)
@@ -241,8 +241,8 @@ async def test_progress_is_sent_on_request(store: Store) -> None:
         assert await has_nothing(changes)
 
 
-async def test_a_request_wakes_the_reader(store: Store, replicator: LocalReplicator) -> None:
-    """Another task iterates meanwhile. A change at the same moment comes first."""
+async def test_a_progress_request_wakes_a_waiting_reader(store: Store, replicator: LocalReplicator) -> None:
+    """A change that arrives at the same moment is delivered first."""
     taken: list[Change] = []
 
     async def read(changes: Watch) -> None:
@@ -263,8 +263,8 @@ async def test_a_request_wakes_the_reader(store: Store, replicator: LocalReplica
         nursery.cancel_scope.cancel()
 
 
-async def test_a_watch_of_the_past_gives_the_mark_at_its_end(store: Store) -> None:
-    """The mark has the newest revision, and comes after all of the history, or of the state."""
+async def test_requested_progress_follows_the_replayed_history_or_snapshot(store: Store) -> None:
+    """The notification carries the latest revision."""
     for number in range(1, 4):
         await store.put("a", number)
     async with store.watch(since=0) as past, store.watch(snapshot=True) as state:
@@ -274,16 +274,17 @@ async def test_a_watch_of_the_past_gives_the_mark_at_its_end(store: Store) -> No
         assert [("a", 3, 3), ("", None, 3)] == await take(state, 2)
 
 
-async def test_a_closed_watch_has_no_progress(store: Store) -> None:
-    """As for its iterator: the block was left."""
+async def test_requesting_progress_on_a_closed_watch_raises(store: Store) -> None:
     async with store.watch() as changes:
         pass
     with pytest.raises(trio.ClosedResourceError):
         changes.request_progress()
 
 
-async def test_marks_at_the_end_of_the_state_and_of_the_history(store: Store, replicator: LocalReplicator) -> None:
-    """One at the end of the state, one when the watch has caught up; none twice, and none without progress=True."""
+async def test_progress_is_reported_after_the_snapshot_and_after_catching_up(
+    store: Store, replicator: LocalReplicator
+) -> None:
+    """No notification is repeated, and none is sent without ``progress=True``."""
     replicator.sweep(put("a", 1), put("x", 1))
     async with (
         store.watch("a", progress=True, snapshot=True) as state,
@@ -308,12 +309,11 @@ async def test_marks_at_the_end_of_the_state_and_of_the_history(store: Store, re
 
 
 @pytest.mark.parametrize("settings", [Settings(watch_progress_interval_s=5.0)])
-async def test_an_idle_watch_gets_progress_marks(
+async def test_an_idle_watch_gets_periodic_progress_notifications(
     store: Store, replicator: LocalReplicator, autojump_clock: trio.abc.Clock
 ) -> None:
-    """After the interval, and only if other keys have changed.
-
-    A watch can resume from the mark when the last change is compacted.
+    """One is sent after the interval, and only if other keys have changed. A watch can resume from its revision even
+    after the last matching change is compacted.
     """
     async with store.watch("a", progress=True) as changes:
         assert mark(0) == await anext(changes)
@@ -336,10 +336,10 @@ async def test_an_idle_watch_gets_progress_marks(
         assert [("a", 2, 5)] == await take(changes, 1)
 
 
-async def test_no_progress_mark_is_below_since(
+async def test_no_progress_notification_has_a_revision_below_since(
     hub: WatchHub, replicator: LocalReplicator, autojump_clock: trio.abc.Clock
 ) -> None:
-    """The replica may be behind ``since`` of a subscription. A watch from such a mark would repeat changes."""
+    """The replica may be behind a subscription's ``since``. Resuming from such a notification would repeat changes."""
     options = WatchOptions(select("", "a", None, None, None, None), progress=True)
     with contextlib.closing(hub.open(options, since=3)) as changes:
         with trio.move_on_after(60.0):

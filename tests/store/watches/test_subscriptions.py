@@ -1,4 +1,4 @@
-"""Subscriptions: callbacks in a task of their own."""
+"""Subscriptions: change callbacks that each run in their own task."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Notes:
         return [change.revision for change in self.changes]
 
 
-async def test_callback_gets_every_change_from_the_call_on(store: Store) -> None:
+async def test_a_callback_gets_every_change_after_subscribe_is_called(store: Store) -> None:
     """The changes are in order and match the prefix. No await is needed between the call and the first change."""
     notes = Notes()
     await store.put("a/old", 0)
@@ -52,8 +52,8 @@ async def test_callback_gets_every_change_from_the_call_on(store: Store) -> None
     ] == notes.changes
 
 
-async def test_since_begins_in_the_history(store: Store, replicator: LocalReplicator) -> None:
-    """It works as for a watch. If the history is too short, the call raises an error."""
+async def test_since_replays_the_history_to_a_subscription(store: Store, replicator: LocalReplicator) -> None:
+    """If that revision has been compacted, ``subscribe`` raises CompactedError."""
     notes = Notes()
     replicator.sweep(*puts(1, 5))
     store.subscribe(notes.changes.append, since=3)
@@ -67,7 +67,7 @@ async def test_since_begins_in_the_history(store: Store, replicator: LocalReplic
 
 
 async def test_scoped_subscription_has_relative_keys(store: Store) -> None:
-    """And its prefix is relative, too."""
+    """Its prefix is also relative to the scope."""
     notes = Notes()
     store.scoped("a/").subscribe(notes.changes.append, prefix="b")
     await store.update({"a/b": 1, "a/c": 2, "b": 3})
@@ -78,7 +78,7 @@ async def test_scoped_subscription_has_relative_keys(store: Store) -> None:
 async def test_callbacks_may_be_async_and_run_one_at_a_time(
     store: Store, autojump_clock: trio.testing.MockClock
 ) -> None:
-    """The next change waits until the callback is done with the one before; other tasks do not."""
+    """The next change waits for the previous call to finish, but writers are not blocked."""
     running, finished = 0, list[int]()
 
     async def callback(extra: str, change: Change) -> None:
@@ -152,7 +152,7 @@ async def test_on_error_that_raises_is_logged(store: Store) -> None:
 
 
 async def test_slow_callback_loses_nothing(store: Store, replicator: LocalReplicator) -> None:
-    """on_error gets the LaggedError, and the missed changes come from the history."""
+    """``on_error`` receives the LaggedError, and the missed changes are replayed from the history."""
     notes = Notes()
     with structlog.testing.capture_logs() as logs:
         store.subscribe(notes.changes.append, buffer=3, on_error=notes.errors.append)
@@ -166,7 +166,9 @@ async def test_slow_callback_loses_nothing(store: Store, replicator: LocalReplic
 
 
 async def test_only_compacted_changes_are_missed(store: Store, replicator: LocalReplicator) -> None:
-    """on_error gets the revision from which it continues: the oldest that is left."""
+    """``on_error`` receives a CompactedError with the oldest retained revision, from which the subscription
+    continues.
+    """
     notes = Notes()
     with structlog.testing.capture_logs():
         store.subscribe(notes.changes.append, buffer=3, on_error=notes.errors.append)
@@ -179,7 +181,7 @@ async def test_only_compacted_changes_are_missed(store: Store, replicator: Local
 
 
 async def test_a_subscription_survives_a_second_compaction(store: Store, replicator: LocalReplicator) -> None:
-    """If the revision of an error is compacted meanwhile, one error covers both gaps."""
+    """If the revision to resume from is itself compacted in the meantime, one error covers both gaps."""
     notes = Notes()
     with structlog.testing.capture_logs():
         store.subscribe(notes.changes.append, on_error=notes.errors.append)
@@ -193,10 +195,10 @@ async def test_a_subscription_survives_a_second_compaction(store: Store, replica
     assert [15] == [error.revision for error in notes.errors if isinstance(error, CompactedError)]
 
 
-async def test_cancelled_subscription_calls_back_no_more(
+async def test_a_cancelled_subscription_stops_calling_back(
     store: Store, hub: WatchHub, replicator: LocalReplicator
 ) -> None:
-    """Not for changes that are buffered already, either; cancelling twice is fine, and nothing stays behind."""
+    """Even buffered changes are dropped. Cancelling twice is harmless, and no watch is left registered."""
     notes = Notes()
     subscription = store.subscribe(notes.changes.append)
     await settle()
@@ -210,7 +212,6 @@ async def test_cancelled_subscription_calls_back_no_more(
 
 
 async def test_subscription_may_be_cancelled_before_its_task_begins(store: Store, hub: WatchHub) -> None:
-    """At once after the call."""
     notes = Notes()
     store.subscribe(notes.changes.append).cancel()
     await store.put("key", 1)
@@ -221,7 +222,7 @@ async def test_subscription_may_be_cancelled_before_its_task_begins(store: Store
 
 @pytest.mark.parametrize("asynchronous", [False, True])
 async def test_callback_may_cancel_its_own_subscription(store: Store, asynchronous: bool) -> None:
-    """A plain callback runs to its end, an async one to its next await."""
+    """A plain callback runs to completion, and an async one is cancelled at its next checkpoint."""
     notes = Notes()
 
     def callback(change: Change) -> None:
@@ -241,7 +242,7 @@ async def test_callback_may_cancel_its_own_subscription(store: Store, asynchrono
 
 
 async def test_callback_may_use_the_store(store: Store) -> None:
-    """It is a task like any other: it may write, and subscribe."""
+    """It runs in an ordinary task, so it can await writes."""
     notes = Notes()
 
     async def copy(change: Change) -> None:
@@ -257,7 +258,7 @@ async def test_callback_may_use_the_store(store: Store) -> None:
 async def test_closing_cluster_ends_subscriptions_quietly(
     store: Store, hub: WatchHub, replicator: LocalReplicator
 ) -> None:
-    """on_error is not called, since it is no error. A new subscription is rejected."""
+    """A shutdown is not an error, so ``on_error`` is not called. New subscriptions are rejected."""
     notes = Notes()
     with structlog.testing.capture_logs() as logs:
         store.subscribe(notes.changes.append, on_error=notes.errors.append)
@@ -275,7 +276,9 @@ async def test_closing_cluster_ends_subscriptions_quietly(
 @pytest.mark.parametrize("end", ["cancelled", "closed"])
 @pytest.mark.parametrize("failing", ["callback", "on_error"])
 async def test_an_error_in_a_cancelled_callback_does_not_propagate(end: str, failing: str) -> None:
-    """A nursery of the callback raises it in a group with the cancellation. It is logged, and affects nothing else."""
+    """The callback's nursery raises the error in a group with the cancellation. It is logged, and affects
+    nothing else.
+    """
     notes = Notes()
 
     async def fail_on_the_way_out() -> None:
@@ -325,8 +328,8 @@ async def test_callback_must_be_callable(store: Store) -> None:
 # -- where a subscription begins ---------------------------------------------------------------------------------------
 
 
-async def test_the_state_comes_first(store: Store) -> None:
-    """With ``snapshot=True``, the state at the call comes first, then all later changes without a gap."""
+async def test_a_snapshot_subscription_delivers_the_current_state_first(store: Store) -> None:
+    """All later changes follow without a gap."""
     notes = Notes()
     await store.update({"a": 1, "b": 2, "c": 3})
     store.subscribe(notes.changes.append, stop="c", snapshot=True)
@@ -342,8 +345,10 @@ async def test_the_state_comes_first(store: Store) -> None:
         store.subscribe(print, snapshot=True, since=1)
 
 
-async def test_the_state_comes_again_when_changes_are_lost(store: Store, replicator: LocalReplicator) -> None:
-    """``on_error`` is called before, so that it can discard the old state."""
+async def test_a_snapshot_subscription_redelivers_the_state_after_a_gap(
+    store: Store, replicator: LocalReplicator
+) -> None:
+    """``on_error`` is called first, so that the application can discard its old state."""
     told: list[object] = []
     replicator.sweep(*puts(1, 3))
     store.subscribe(
@@ -360,8 +365,8 @@ async def test_the_state_comes_again_when_changes_are_lost(store: Store, replica
     assert [3, CompactedError, 9, 10] == told
 
 
-async def test_a_revision_that_does_not_exist_ends_the_subscription(store: Store) -> None:
-    """As soon as that is known: the error is logged, ``on_error`` gets it, and no change follows."""
+async def test_a_future_since_revision_stops_the_subscription(store: Store) -> None:
+    """The error is logged and passed to ``on_error``, and no changes are delivered."""
     notes = Notes()
     await store.put("key", 1)
     with structlog.testing.capture_logs() as logs:
@@ -375,10 +380,10 @@ async def test_a_revision_that_does_not_exist_ends_the_subscription(store: Store
     assert [] == notes.changes
 
 
-async def test_a_subscription_resumes_from_a_revision_of_another_peer(
+async def test_a_subscription_can_resume_from_a_revision_that_its_replica_has_not_reached(
     store: Store, replicator: LocalReplicator
 ) -> None:
-    """This replica has not reached it: earlier changes are not repeated."""
+    """The revision may come from another peer. Earlier changes are not repeated."""
     notes = Notes()
     replicator.fall_behind()
     replicator.sweep(*puts(1, 3))

@@ -27,7 +27,7 @@ from replikv.store.watches.watch import Watch, WatchOptions
 
 
 async def test_changes_have_key_value_previous_revision_and_kind(store: Store) -> None:
-    """Puts, puts over a value, deletes; no changes from before the block was entered."""
+    """This covers creating, overwriting and deleting a key. Changes from before the watch started are not delivered."""
     await store.put("old", 0)
     async with store.watch() as changes:
         await store.put("key", None)
@@ -42,8 +42,8 @@ async def test_changes_have_key_value_previous_revision_and_kind(store: Store) -
         assert await has_nothing(changes)
 
 
-async def test_key_that_vanished_with_its_lease_expired(store: Store, replicator: LocalReplicator) -> None:
-    """A tombstone that names a lease gives a change of kind "expire"."""
+async def test_a_key_deleted_with_its_lease_is_reported_as_expired(store: Store, replicator: LocalReplicator) -> None:
+    """A tombstone that names a lease yields a change of kind "expire"."""
     await store.put("key", 1)
     async with store.watch() as changes:
         replicator.replica.keyspace.commit([("key", None, 5)])
@@ -52,15 +52,15 @@ async def test_key_that_vanished_with_its_lease_expired(store: Store, replicator
 
 
 async def test_all_changes_of_a_revision_come_together(store: Store) -> None:
-    """An update and a delete_prefix: one change per key, with one revision."""
+    """``update`` and ``delete_prefix`` each yield one change per key, all with the same revision."""
     async with store.watch("a") as changes:
         await store.update({"a1": 1, "b": 2, "a2": 3})
         await store.delete_prefix("")
         assert [("a1", 1, 1), ("a2", 3, 1), ("a1", None, 2), ("a2", None, 2)] == await take(changes, 4)
 
 
-async def test_watchers_get_copies_of_their_own(store: Store) -> None:
-    """If one watcher changes a value, neither the others nor the replica are affected."""
+async def test_each_watcher_gets_its_own_copy_of_a_value(store: Store) -> None:
+    """Mutating it affects neither the other watchers nor the replica."""
     async with store.watch() as mine, store.watch() as others:
         await store.put("key", [1])
         (await anext(mine)).value.append(2)
@@ -88,8 +88,8 @@ async def test_prefixes_of_all_lengths_match(store: Store) -> None:
             assert await has_nothing(changes)
 
 
-async def test_many_watches_at_once(store: Store) -> None:
-    """There are several watches of one prefix, of nested prefixes and of scopes."""
+async def test_overlapping_watches_each_get_their_own_changes(store: Store) -> None:
+    """The watches have identical prefixes, nested prefixes and scopes."""
     scope = store.scoped("a/")
     async with (
         store.watch("a/b") as whole,
@@ -106,7 +106,7 @@ async def test_many_watches_at_once(store: Store) -> None:
 
 
 async def test_scoped_watch_has_relative_keys_everywhere(store: Store) -> None:
-    """This holds for live changes, the history, the state, and the empty key."""
+    """This holds for live changes, replayed history, the initial snapshot, and the empty key."""
     scope = store.scoped("a/").scoped("b/")
     await store.update({"a/b/": 0, "a/b/x": 1, "a/c": 2})
     async with scope.watch(since=0) as past, scope.watch(snapshot=True) as state, scope.watch() as live:
@@ -116,7 +116,7 @@ async def test_scoped_watch_has_relative_keys_everywhere(store: Store) -> None:
 
 
 async def test_a_key_watch_matches_only_that_key(store: Store) -> None:
-    """This holds for live changes, the history and the state, in scopes, and for the empty key."""
+    """This holds for live changes, replayed history and the initial snapshot, in scopes, and for the empty key."""
     await store.update({"": 0, "a": 1, "aa": 2, "b": 3})
     async with (
         store.watch(key="a") as live,
@@ -165,7 +165,7 @@ async def test_ranges_begin_and_end_at_their_bounds(store: Store) -> None:
 
 
 async def test_kinds_filter_the_changes(store: Store, replicator: LocalReplicator) -> None:
-    """This holds for live changes, for the history, and for the state, which has only puts."""
+    """This holds for live changes, replayed history and the initial snapshot, which contains only puts."""
     await store.put("old", 0)
     async with (
         store.watch(kinds={"put"}, snapshot=True) as puts,
@@ -184,8 +184,8 @@ async def test_kinds_filter_the_changes(store: Store, replicator: LocalReplicato
             assert await has_nothing(changes)
 
 
-async def test_created_marks_puts_that_made_a_key(store: Store) -> None:
-    """None is a value like any other; a deleted key is made again; it is False in a state."""
+async def test_created_is_true_only_for_puts_that_create_a_key(store: Store) -> None:
+    """A key whose value is None exists. Recreating a deleted key counts, but a put in the initial snapshot does not."""
     await store.put("key", None)
     async with store.watch(since=0, previous=False) as changes, store.watch(snapshot=True) as state:
         await store.put("key", 1)
@@ -196,7 +196,7 @@ async def test_created_marks_puts_that_made_a_key(store: Store) -> None:
 
 
 async def test_previous_values_can_be_left_out(store: Store) -> None:
-    """Then they are None, and are not decoded."""
+    """With ``previous=False``, they are None and are not decoded."""
     await store.put("key", 1)
     async with store.watch(previous=False) as changes:
         await store.put("key", 2)
@@ -219,8 +219,8 @@ async def test_since_yields_the_changes_after_its_revision(store: Store) -> None
         assert await has_nothing(changes)
 
 
-async def test_history_is_read_in_slices_of_the_buffer(store: Store, replicator: LocalReplicator) -> None:
-    """A long history goes through a small buffer, changes that come meanwhile included."""
+async def test_a_long_history_is_replayed_through_a_small_buffer(store: Store, replicator: LocalReplicator) -> None:
+    """Changes that arrive during the replay are included."""
     replicator.sweep(*(put("key", number) for number in range(1, 3001)))
     async with store.watch(since=0, buffer=2) as changes:
         assert [("key", number, number) for number in range(1, 1501)] == await take(changes, 1500)
@@ -229,7 +229,7 @@ async def test_history_is_read_in_slices_of_the_buffer(store: Store, replicator:
 
 
 async def test_history_without_a_match_is_skipped(store: Store, replicator: LocalReplicator) -> None:
-    """A rare prefix is found behind thousands of other changes, with checkpoints between."""
+    """A rare prefix is found after thousands of other changes, and the search yields to other tasks."""
     replicator.sweep(*(put("other", number) for number in range(5000)), put("rare", 1))
     ticks = 0
 
@@ -246,8 +246,10 @@ async def test_history_without_a_match_is_skipped(store: Store, replicator: Loca
     assert ticks >= 3
 
 
-async def test_since_below_the_history_is_compacted(store: Store, replicator: LocalReplicator) -> None:
-    """The error is raised on entering, and has the smallest since that works."""
+async def test_watching_from_a_compacted_revision_raises_compacted_error(
+    store: Store, replicator: LocalReplicator
+) -> None:
+    """The error is raised on entering, and carries the smallest valid ``since``."""
     for number in range(1, 6):
         await store.put("key", number)
     replicator.compact(3)
@@ -259,8 +261,10 @@ async def test_since_below_the_history_is_compacted(store: Store, replicator: Lo
         assert [("key", 4, 4), ("key", 5, 5)] == await take(changes, 2)
 
 
-async def test_history_may_be_compacted_under_a_slow_reader(store: Store, replicator: LocalReplicator) -> None:
-    """The reader gets the changes that were read before, then the error: there is no silent gap."""
+async def test_a_compaction_during_replay_raises_instead_of_leaving_a_gap(
+    store: Store, replicator: LocalReplicator
+) -> None:
+    """The reader first gets the changes that were already buffered."""
     replicator.sweep(*(put("key", number) for number in range(1, 101)))
     async with store.watch(since=0, buffer=10) as changes:
         await take(changes, 1)
@@ -274,10 +278,10 @@ async def test_history_may_be_compacted_under_a_slow_reader(store: Store, replic
         assert [("key", 51, 51)] == await take(changes, 1)
 
 
-async def test_a_bookmark_of_another_peer_is_waited_for(
+async def test_a_watch_waits_for_a_since_revision_that_its_replica_has_not_reached(
     nursery: trio.Nursery, store: Store, replicator: LocalReplicator
 ) -> None:
-    """A watch that resumes on a peer that lags repeats nothing."""
+    """A watch that resumes on a lagging peer therefore repeats nothing."""
     replicator.fall_behind()
     replicator.sweep(*(put("key", number) for number in range(1, 4)))
     told: list[tuple[str, Any, int]] = []
@@ -295,8 +299,8 @@ async def test_a_bookmark_of_another_peer_is_waited_for(
     assert [("key", 4, 4), ("key", 5, 5)] == told
 
 
-async def test_a_revision_that_does_not_exist_is_refused(store: Store) -> None:
-    """As by ``get(revision=)``. The newest revision is accepted."""
+async def test_a_future_since_revision_is_rejected(store: Store) -> None:
+    """This matches ``get(revision=)``. The latest revision is accepted."""
     await store.put("key", 1)
     with pytest.raises(ConfigurationError, match="revision 2 is in the future; the latest revision is 1"):
         async with store.watch(since=2):
@@ -316,7 +320,9 @@ async def ends(changes: Watch, count: int) -> list[tuple[str, bool]]:
 
 
 async def test_the_last_change_of_a_revision_is_marked(store: Store, replicator: LocalReplicator) -> None:
-    """Of the selected changes: in the history, live, and in the state, whatever its slices are."""
+    """Only matching changes count. This holds for live changes, replayed history and the initial snapshot, whatever the
+    buffer size.
+    """
     expected = [("a1", False), ("a2", True), ("a1", True), ("a3", True), ("a3", True)]
     async with store.watch("a") as live:
         await store.update({"a1": 1, "a2": 2, "b": 3})
@@ -335,10 +341,10 @@ async def test_the_last_change_of_a_revision_is_marked(store: Store, replicator:
         expected = [*expected, ("a1", False), ("a2", False), ("a3", True), ("a1", False), ("a2", True), ("a3", True)]
 
 
-async def test_a_cache_that_is_changed_by_revisions_is_never_half_new(
+async def test_a_cache_that_applies_whole_revisions_never_shows_a_partial_update(
     store: Store, replicator: LocalReplicator
 ) -> None:
-    """This also holds for coalesced changes, although a revision may then come in parts."""
+    """This also holds for coalesced changes, although a revision may then arrive in parts."""
     for coalesce in (False, True):
         async with store.watch(coalesce=coalesce) as changes:
             replicator.sweep(update(a=1, b=1), update(a=2, b=2), put("b", 2))
@@ -357,7 +363,7 @@ async def test_a_cache_that_is_changed_by_revisions_is_never_half_new(
 
 
 async def test_snapshot_yields_the_state_and_then_changes(store: Store) -> None:
-    """The state in key order as puts of one revision, unchanged by what happens meanwhile, then that."""
+    """The state comes in key order as puts at one revision, unaffected by concurrent writes. Those writes follow it."""
     await store.update({"a": 1, "b": 2, "c": 3})
     await store.put("b", 4)
     async with store.watch(snapshot=True, buffer=1) as changes:
@@ -370,14 +376,13 @@ async def test_snapshot_yields_the_state_and_then_changes(store: Store) -> None:
 
 
 async def test_an_empty_snapshot_is_followed_by_live_changes(store: Store) -> None:
-    """The watch continues with live changes."""
     async with store.watch("x", snapshot=True) as changes:
         await store.put("x", 1)
         assert [("x", 1, 1)] == await take(changes, 1)
 
 
 async def test_a_snapshot_read_too_slowly_raises_compacted_error(store: Store, replicator: LocalReplicator) -> None:
-    """A reader gets CompactedError if the floor passes the revision of the state before it has read everything."""
+    """This happens if the history is compacted past the snapshot's revision before the reader has finished it."""
     await store.update({"a": 1, "b": 2})
     async with store.watch(snapshot=True, buffer=1) as changes:
         await take(changes, 1)
@@ -393,8 +398,8 @@ async def test_a_snapshot_read_too_slowly_raises_compacted_error(store: Store, r
 
 
 @pytest.mark.parametrize("settings", [Settings(watches_max=2)])
-async def test_watches_are_bounded(store: Store, hub: WatchHub, replicator: LocalReplicator) -> None:
-    """One that has ended counts until its block is left; closing twice makes no room twice."""
+async def test_the_number_of_watches_is_limited(store: Store, hub: WatchHub, replicator: LocalReplicator) -> None:
+    """A watch that has failed counts until it is closed. Closing it twice frees only one slot."""
     async with store.watch(buffer=1) as lagging, store.watch() as other:
         replicator.sweep(put("a", 1), put("a", 2))
         with pytest.raises(ConfigurationError, match="watches_max allows 2"):
@@ -410,8 +415,10 @@ async def test_watches_are_bounded(store: Store, hub: WatchHub, replicator: Loca
 
 
 @pytest.mark.parametrize("settings", [Settings(watches_max=1)])
-async def test_subscription_that_lags_needs_no_second_place(store: Store, replicator: LocalReplicator) -> None:
-    """It gives its watch back before it opens the next."""
+async def test_a_lagging_subscription_counts_only_once_towards_watches_max(
+    store: Store, replicator: LocalReplicator
+) -> None:
+    """It closes its watch before opening the next one."""
     told: list[int] = []
     store.subscribe(lambda change: told.append(change.revision), buffer=1)
     with structlog.testing.capture_logs():
@@ -423,8 +430,8 @@ async def test_subscription_that_lags_needs_no_second_place(store: Store, replic
 # -- a snapshot is installed -------------------------------------------------------------------------------------------
 
 
-async def test_snapshot_installed_under_a_watch_leaves_no_gap(store: Store, replicator: LocalReplicator) -> None:
-    """It has the history: watches continue, live ones and those that still read the past."""
+async def test_installing_a_snapshot_leaves_no_gap_in_open_watches(store: Store, replicator: LocalReplicator) -> None:
+    """The snapshot includes the history, so both live and replaying watches continue."""
     await store.put("key", 1)
     async with store.watch() as live, store.watch(since=0, buffer=1) as past:
         await store.put("key", 2)
@@ -437,10 +444,10 @@ async def test_snapshot_installed_under_a_watch_leaves_no_gap(store: Store, repl
         assert expected == await take(live, 5) == await take(past, 5)
 
 
-async def test_snapshot_whose_history_begins_too_late_ends_the_watch(
+async def test_installing_a_snapshot_with_too_little_history_raises_compacted_error(
     store: Store, hub: WatchHub, replicator: LocalReplicator
 ) -> None:
-    """With CompactedError. A watch that waits for a later revision, as that of a subscription may, continues."""
+    """A watch that is waiting for a later revision, as a subscription's may be, is not affected."""
     replicator.sweep(put("key", 1))
     options = WatchOptions(select("", "", None, None, None, None))
     async with store.watch() as live, store.watch(since=0, buffer=1) as past:
@@ -461,8 +468,9 @@ async def test_snapshot_whose_history_begins_too_late_ends_the_watch(
         later.close()
 
 
-async def test_history_compacted_in_the_sweep_that_made_it_is_given(store: Store, replicator: LocalReplicator) -> None:
-    """A live watch gets every change of a sweep, though the end of the sweep compacts its beginning."""
+async def test_a_live_watch_gets_changes_that_are_compacted_in_the_same_batch(
+    store: Store, replicator: LocalReplicator
+) -> None:
     async with store.watch() as changes:
         replicator.sweep(*(put("key", number) for number in range(1, 100)), commands.encode_compact(99))
         assert [("key", number, number) for number in range(1, 100)] == await take(changes, 99)
@@ -470,8 +478,10 @@ async def test_history_compacted_in_the_sweep_that_made_it_is_given(store: Store
         assert [("key", 100, 100)] == await take(changes, 1)
 
 
-async def test_watches_hold_the_history_back_no_longer_than_a_sweep(store: Store, replicator: LocalReplicator) -> None:
-    """However slow their readers are."""
+async def test_watches_do_not_pin_the_history_beyond_the_batch_being_applied(
+    store: Store, replicator: LocalReplicator
+) -> None:
+    """This holds however slow their readers are."""
     async with store.watch(), store.watch(since=0), store.watch("x"):
         replicator.sweep(*(put("key", number) for number in range(1, 100)))
         replicator.compact(99)
@@ -481,7 +491,7 @@ async def test_watches_hold_the_history_back_no_longer_than_a_sweep(store: Store
 
 
 async def test_restart_with_since_leaves_no_gap(store: Store, replicator: LocalReplicator) -> None:
-    """Another process with the same state continues from the last revision that was given."""
+    """A new process with the same state resumes from the last revision that was delivered."""
     async with store.watch() as changes:
         replicator.sweep(put("a", 1), put("a", 2))
         bookmark = (await anext(changes)).revision
@@ -494,8 +504,10 @@ async def test_restart_with_since_leaves_no_gap(store: Store, replicator: LocalR
 # -- the block ---------------------------------------------------------------------------------------------------------
 
 
-async def test_nothing_is_held_outside_the_block(store: Store, hub: WatchHub, replicator: LocalReplicator) -> None:
-    """Nothing is registered before the block or after it, however it ends."""
+async def test_a_watch_is_registered_only_inside_its_with_block(
+    store: Store, hub: WatchHub, replicator: LocalReplicator
+) -> None:
+    """This holds whether the block exits normally, raises or is cancelled."""
     block = store.watch("a")
     assert_nothing_open(hub)
     async with block as changes:
@@ -515,8 +527,8 @@ async def test_nothing_is_held_outside_the_block(store: Store, hub: WatchHub, re
     await store.put("a", 1)
 
 
-async def test_cancelled_entering_leaves_nothing(store: Store, hub: WatchHub) -> None:
-    """Entering is a checkpoint, before anything is registered."""
+async def test_a_watch_that_is_cancelled_on_entry_is_never_registered(store: Store, hub: WatchHub) -> None:
+    """Entering is a checkpoint that comes before the registration."""
     with trio.CancelScope() as scope:
         scope.cancel()
         async with store.watch():
@@ -524,8 +536,8 @@ async def test_cancelled_entering_leaves_nothing(store: Store, hub: WatchHub) ->
     assert_nothing_open(hub)
 
 
-async def test_cancelled_step_takes_no_change(store: Store, replicator: LocalReplicator) -> None:
-    """This holds whether the step waited or a change was available."""
+async def test_a_cancelled_anext_consumes_no_change(store: Store, replicator: LocalReplicator) -> None:
+    """This holds whether the call was waiting or a change was already available."""
     async with store.watch() as changes:
         assert await has_nothing(changes)
         replicator.sweep(put("a", 1))
@@ -536,8 +548,8 @@ async def test_cancelled_step_takes_no_change(store: Store, replicator: LocalRep
         assert [("a", 1, 1)] == await take(changes, 1)
 
 
-async def test_every_step_is_a_checkpoint(store: Store, replicator: LocalReplicator) -> None:
-    """A loop over changes that are there lets other tasks run."""
+async def test_every_anext_is_a_checkpoint(store: Store, replicator: LocalReplicator) -> None:
+    """A loop over changes that are already available still lets other tasks run."""
     replicator.sweep(put("a", 1), put("a", 2))
     async with store.watch(since=0) as changes:
         for _ in range(2):
@@ -546,7 +558,7 @@ async def test_every_step_is_a_checkpoint(store: Store, replicator: LocalReplica
 
 
 async def test_tasks_may_share_a_watch(store: Store, nursery: trio.Nursery, replicator: LocalReplicator) -> None:
-    """Each change goes to one of them, and the end to all."""
+    """Each change goes to one task, and closing the watch raises in all of them."""
     taken: list[int] = []
     ended: list[str] = []
 
@@ -569,8 +581,10 @@ async def test_tasks_may_share_a_watch(store: Store, nursery: trio.Nursery, repl
     assert ["closed"] * 3 == ended
 
 
-async def test_every_change_wakes_a_task(store: Store, nursery: trio.Nursery, replicator: LocalReplicator) -> None:
-    """One that is busy with a change keeps no other from the next."""
+async def test_each_change_wakes_one_of_the_tasks_that_share_a_watch(
+    store: Store, nursery: trio.Nursery, replicator: LocalReplicator
+) -> None:
+    """A task that is busy with one change does not keep the others from getting the next."""
     taken: list[int] = []
 
     async with store.watch() as changes:
@@ -590,7 +604,7 @@ async def test_every_change_wakes_a_task(store: Store, nursery: trio.Nursery, re
 
 
 async def test_a_closed_watch_yields_no_pending_change(store: Store, replicator: LocalReplicator) -> None:
-    """A task that was woken for a change does not get it after the block has ended."""
+    """A task that was woken for a change does not get it once the ``with`` block has exited."""
     async with trio.open_nursery() as tasks:
 
         async def read() -> None:
@@ -603,12 +617,11 @@ async def test_a_closed_watch_yields_no_pending_change(store: Store, replicator:
             replicator.sweep(put("a", 1))
 
 
-async def test_closing_cluster_ends_watches_with_an_error(
+async def test_closing_the_cluster_raises_in_every_watch(
     store: Store, hub: WatchHub, replicator: LocalReplicator, nursery: trio.Nursery
 ) -> None:
-    """After what was committed before: iteration does not just end, or a loop would take it for no more changes.
-
-    All of them, those that are about the same keys as others, too.
+    """Buffered changes are delivered first. If the iteration simply stopped, a loop could mistake that for the end of
+    the changes. Watches on the same keys each get the error.
     """
     async with (
         store.watch() as live,

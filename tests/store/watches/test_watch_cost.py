@@ -1,4 +1,4 @@
-"""The cost of ten thousand watches for a put: a few turns of one task, independent of their number."""
+"""The cost of watches: ten thousand of them add little to a put, and each takes little memory."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ async def test_ten_thousand_watches_at_most_double_the_cost_of_a_put(autojump_cl
 
 
 async def test_a_watch_takes_little_memory() -> None:
-    """Some 5 KB with the task that reads it, as documented for Settings.watches_max."""
+    """A watch and its reading task take about 5 KB, as documented for ``Settings.watches_max``."""
     async with trio.open_nursery() as nursery:
         replicator = LocalReplicator(nursery)
         store = StoreOfOne(replicator, WatchHub(replicator))

@@ -1,4 +1,4 @@
-"""The watches of a changed key are found by keys, prefixes and ranges, in any order of additions and removals."""
+"""The index finds the key, prefix and range watches of a changed key, after any sequence of additions and removals."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_a_change_finds_exactly_its_matching_watches(steps: list[tuple[Arguments
     st.lists(st.tuples(WORD, STOP), max_size=12),
 )
 def test_a_lookup_finds_all_intervals_that_contain_the_key(items: dict[tuple[str, str | None], int], gone: Any) -> None:
-    """The result equals a search through all intervals, also for empty and unbounded ones."""
+    """The result matches a linear search, including for empty and unbounded intervals."""
     intervals: Intervals[int] = Intervals()
     for ends, item in items.items():
         intervals.add(*ends, item)
@@ -80,8 +80,8 @@ def test_a_lookup_finds_all_intervals_that_contain_the_key(items: dict[tuple[str
 
 
 @pytest.mark.slow
-def test_intervals_are_balanced() -> None:
-    """In any order of additions, ten thousand intervals have a depth of at most forty."""
+def test_the_interval_tree_stays_balanced() -> None:
+    """Ten thousand intervals give a depth of at most forty, whether they are added in sorted or random order."""
 
     def depth(node: Any) -> int:
         return 0 if node is None else 1 + max(depth(node.left), depth(node.right))

@@ -1,8 +1,7 @@
-"""Watches against a model: whatever happens, a reader's streams add up to what he asked for after his first revision.
+"""Watches against a model: whatever happens, a reader gets exactly the changes it selected after its starting revision.
 
-What watches promise, as etcd's robustness tests name it, is held in :meth:`Reader.check`, after every read of every
-reader: bookmarkable, ordered, unique, atomic, reliable, resumable; the right previous value, the right mark of
-creation, and the filters right.
+:meth:`Reader.check` runs after every read, and verifies the guarantees that etcd's robustness tests name: bookmarkable,
+ordered, unique, atomic, reliable and resumable. It also checks previous values, ``created`` flags and filters.
 """
 
 from __future__ import annotations
@@ -279,12 +278,13 @@ class World:
 @pytest.mark.portable
 @settings(max_examples=200, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(first=st.lists(OPEN, min_size=1, max_size=4), steps=st.lists(STEPS, min_size=3, max_size=30))
-async def test_streams_equal_the_models(
+async def test_watch_streams_match_the_model(
     mock_clock: trio.testing.MockClock, first: list[tuple[Any, ...]], steps: list[tuple[Any, ...]]
 ) -> None:
-    """There are puts, deletes, expiries, compactions, installed snapshots, slow readers, cancelled steps, and all
-    filters and options. Each stream has no gap and no repetition, the right order and values, and marks at the right
-    places. At the end, every reader has all changes."""
+    """The steps include puts, deletes, expiries, compactions, installed snapshots, slow readers and cancelled reads,
+    with all filters and options. Each stream has the expected order, values and progress notifications, without gaps or
+    repeats. At the end, every reader has caught up.
+    """
     async with contextlib.AsyncExitStack() as blocks:
         world = World(mock_clock, blocks)
         for step in [*first, *steps]:
