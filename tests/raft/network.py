@@ -2,6 +2,8 @@
 
 The disk of a peer is instant: what it has to persist is durable before its next message is taken, so that one step is
 "take a message, sync, answer". A peer with ``lazy`` set keeps its writes until :meth:`Peer.persist`.
+
+A peer has the options in ``SHIPPED``. A test that needs one of them disabled passes it, and says why.
 """
 
 from __future__ import annotations
@@ -25,6 +27,9 @@ from replikv.raft.roles import Role
 from replikv.raft.stable import MemoryStorage, Write
 
 M = TypeVar("M", bound=Message)
+
+SHIPPED: Mapping[str, Any] = {"pre_vote": True, "check_quorum": True, "piggyback_commit": True}
+"""The options that every real peer enables. ``Config`` leaves them disabled by default, as etcd does."""
 
 
 def voters(*node_ids: str) -> Membership:
@@ -67,8 +72,10 @@ class Peer:
     ) -> None:
         self.id = node_id
         self.storage = storage or storage_with(log, members=members, term=term, vote=vote, commit=commit)
-        self.node = RawNode(Config(node_id=node_id, **config), self.storage, Random(node_id))
+        self.node = RawNode(Config(node_id=node_id, **{**SHIPPED, **config}), self.storage, Random(node_id))
         self.lazy = False
+        # Whether an idle leader sends a commit index that no entries have carried, as the driver does.
+        self.sends_commit = True
         self.applied: list[Entry] = []
         self.reads: list[ReadState] = []
         # Watches what this peer does, together with those of the same network.
@@ -83,7 +90,7 @@ class Peer:
     def take(self) -> list[Message]:
         """Do everything there is to do; what was sent."""
         sent: list[Message] = []
-        while self.node.has_ready():
+        while self._has_work():
             ready = self.node.ready()
             sent += ready.messages
             self.reads += ready.reads
@@ -99,6 +106,11 @@ class Peer:
         if self.invariants is not None:
             self.invariants.observe(self.raft)
         return sent
+
+    def _has_work(self) -> bool:
+        if self.sends_commit and not self.node.has_ready():
+            self.node.send_commit()
+        return self.node.has_ready()
 
     def persist(self, count: int | None = None) -> list[Message]:
         """All writes, or the first ones, become durable, in order; what may be sent then."""
@@ -130,6 +142,16 @@ class Peer:
             sent += self.take()
         return sent
 
+    def expire_leader_lease(self) -> None:
+        """Let a follower's leader stay silent until the follower answers candidates again (thesis 4.2.3).
+
+        The follower does not campaign meanwhile, and anything that it sends is lost.
+        """
+        raft = self.raft
+        raft.randomized_election_ticks = max(raft.randomized_election_ticks, raft.config.election_ticks + 1)
+        if raft.role is Role.FOLLOWER and raft.leader != NO_NODE:
+            self.tick(raft.config.election_ticks - raft.election_elapsed)
+
     def read(self, context: int) -> bool:
         """Ask for a read position; whether anything will come of it."""
         if self.invariants is not None:
@@ -142,10 +164,24 @@ class Peer:
             replication.broadcast_heartbeat(self.raft)
             replication.heartbeat_learners(self.raft)
 
+    def win_pre_vote(self) -> list[Message]:
+        """Grant this peer pre-votes until it is no longer a pre-candidate. Return the messages that it then sent."""
+        sent = self.take()
+        for node_id in self.raft.tracker.voters():
+            if node_id != self.id and self.raft.role is Role.PRE_CANDIDATE:
+                sent = self.step(
+                    RequestVoteResponse(to=self.id, sender=node_id, term=self.raft.term + 1, pre_vote=True)
+                )
+        return sent
+
+    def become_candidate(self) -> list[Message]:
+        """Campaign and win the pre-vote. Return the vote requests."""
+        self.node.campaign()
+        return self.win_pre_vote()
+
     def lead(self, *, acknowledged: bool = True) -> None:
         """Become leader with everybody's votes; ``acknowledged``: everybody then takes over the log and the no-op."""
-        self.node.campaign()
-        self.take()
+        self.become_candidate()
         for node_id in self.raft.tracker.voters():
             if node_id != self.id and self.raft.role is not Role.LEADER:
                 self.node.step(RequestVoteResponse(to=self.id, sender=node_id, term=self.raft.term))
@@ -270,6 +306,11 @@ class Network:
         for node_id in node_ids:
             self[node_id].node.campaign()
         self.settle()
+
+    def expire_leader_lease(self) -> None:
+        """Let an election timeout pass on the followers only. A leader keeps its role, and still ignores candidates."""
+        for peer in self:
+            peer.expire_leader_lease()
 
     def beat(self, node_id: str) -> None:
         """Let a leader send heartbeats, and settle."""

@@ -2,10 +2,12 @@
 
 A story is a text file. A line ``> command`` is done, and the lines after it, up to an empty one, are what comes of it:
 messages that are sent, roles and commit indexes that change, entries that are applied, answers and refusals. All else
-is prose. ``told`` plays a story and returns it with what really came of it.
+is prose. ``told`` plays a story and returns it with what really came of it. Nodes have the shipped options,
+unless the story disables one.
 
-    cluster 1 2 3 [learners 4 5] [others 6] [option ...]   start nodes; options: election=10 pre-vote check-quorum ...
+    cluster 1 2 3 [learners 4 5] [others 6] [option ...]   start nodes; options: election=10 lease no-pre-vote ...
     campaign N | tick N [COUNT] | propose N TEXT | read N NUMBER | transfer N TO | time N NOW | beat N
+    silence N ...                                          these followers hear no leader for an election timeout
     change N v4 l5 r1 u2 [implicit|explicit]               without changes: leave the joint configuration
     deliver [KIND] [A->B]                                  what is on its way arrives; what follows is on its way then
     settle                                                 deliver until nothing is on its way
@@ -54,10 +56,9 @@ OPTIONS = {
     "inflight": ("inflight_messages_max", int),
     "inflight-bytes": ("inflight_bytes_max", int),
     "uncommitted-bytes": ("uncommitted_bytes_max", int),
-    "pre-vote": ("pre_vote", bool),
-    "check-quorum": ("check_quorum", bool),
     "lease": ("read_lease", bool),
 }
+DISABLED = {"no-pre-vote": "pre_vote", "no-check-quorum": "check_quorum"}
 COMMAND = "> "
 
 
@@ -113,6 +114,8 @@ class Stage:
             if name in OPTIONS:
                 field, kind = OPTIONS[name]
                 self._config[field] = kind(value or True)
+            elif word in DISABLED:
+                self._config[DISABLED[word]] = False
             elif word in groups:
                 group = word
             else:
@@ -165,6 +168,10 @@ class Stage:
     def _tick(self, node_id: str, count: str = "1") -> None:
         for _ in range(int(count)):
             self._act(node_id, self._peers[node_id].node.tick)
+
+    def _silence(self, *node_ids: str) -> None:
+        for node_id in node_ids:
+            self._peers[node_id].expire_leader_lease()
 
     def _beat(self, node_id: str) -> None:
         self._act(node_id, self._peers[node_id].beat)

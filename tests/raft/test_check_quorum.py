@@ -32,14 +32,14 @@ ELECTION_TICKS = 10
 
 def three_that_check(**config: Any) -> Network:
     """Three that stick to their leader; 2 waits a tick longer than its election timeout before it campaigns."""
-    network = three(check_quorum=True, **config)
+    network = three(**config)
     network["2"].raft.randomized_election_ticks = ELECTION_TICKS + 1
     return network
 
 
 def test_a_leader_with_a_quorum_leads_on() -> None:
     """Somebody else is heard of in each election timeout, the first one too (TestLeaderStepdownWhenQuorumActive)."""
-    peer = Peer(check_quorum=True, election_ticks=5)
+    peer = Peer(election_ticks=5)
     peer.lead(acknowledged=False)
 
     for _ in range(6):
@@ -51,9 +51,8 @@ def test_a_leader_with_a_quorum_leads_on() -> None:
 
 def test_a_leader_counts_itself_though_its_disk_is_slow() -> None:
     """It hears itself from its election on, and not only when its own write is durable."""
-    peer = Peer(check_quorum=True, election_ticks=5)
-    peer.node.campaign()
-    peer.take()
+    peer = Peer(election_ticks=5)
+    peer.become_candidate()
     peer.lazy = True
     peer.step(RequestVoteResponse(to="1", sender="2", term=1))
 
@@ -66,7 +65,7 @@ def test_a_leader_counts_itself_though_its_disk_is_slow() -> None:
 
 def test_a_leader_without_a_quorum_steps_down() -> None:
     """Nobody was heard of in an election timeout (TestLeaderStepdownWhenQuorumLost)."""
-    peer = Peer(check_quorum=True, election_ticks=5)
+    peer = Peer(election_ticks=5)
     peer.lead(acknowledged=False)
 
     peer.tick(6)
@@ -77,7 +76,7 @@ def test_a_leader_without_a_quorum_steps_down() -> None:
 def test_a_learner_does_not_count_towards_the_quorum() -> None:
     """That a learner answers keeps nobody in office."""
     membership = dataclasses.replace(voters(*"123"), learners=frozenset("4"))
-    peer = Peer("1", membership, check_quorum=True, election_ticks=5)
+    peer = Peer("1", membership, election_ticks=5)
     peer.lead(acknowledged=False)
 
     for _ in range(6):
@@ -90,7 +89,7 @@ def test_a_learner_does_not_count_towards_the_quorum() -> None:
 def test_both_halves_of_a_joint_configuration_are_needed() -> None:
     """A leader that hears a majority of one half only steps down (thesis 4.3)."""
     membership = dataclasses.replace(voters(*"123"), outgoing=frozenset("145"))
-    peer = Peer("1", membership, check_quorum=True, election_ticks=5)
+    peer = Peer("1", membership, election_ticks=5)
     peer.lead(acknowledged=False)
 
     for _ in range(6):
@@ -101,14 +100,15 @@ def test_both_halves_of_a_joint_configuration_are_needed() -> None:
     assert FOLLOWER is peer.raft.role
 
 
-def test_a_leader_is_superseded_when_it_is_silent() -> None:
+@pytest.mark.parametrize(("pre_vote", "ignored_as"), [(False, CANDIDATE), (True, PRE_CANDIDATE)])
+def test_a_leader_is_superseded_when_it_is_silent(pre_vote: bool, ignored_as: Role) -> None:
     """Who heard from it within an election timeout refuses, later grants (TestLeaderSupersedingWithCheckQuorum)."""
-    network = three_that_check()
+    network = three_that_check(pre_vote=pre_vote)
     network["2"].tick(ELECTION_TICKS)
     network.campaign("1")
     assert [LEADER, FOLLOWER, FOLLOWER] == network.roles()
     network.campaign("3")
-    assert CANDIDATE is network["3"].raft.role
+    assert ignored_as is network["3"].raft.role
 
     network["2"].raft.randomized_election_ticks = ELECTION_TICKS + 1
     network["2"].tick(ELECTION_TICKS)
@@ -137,7 +137,7 @@ def test_stickiness_does_not_apply_before_the_first_leader() -> None:
 
 def test_a_stuck_candidate_frees_itself() -> None:
     """It tells the leader its newer term, and may be elected then (TestFreeStuckCandidateWithCheckQuorum)."""
-    network = three_that_check()
+    network = three_that_check(pre_vote=False)  # a pre-candidate would stay in its term
     network["2"].tick(ELECTION_TICKS)
     network.campaign("1")
     network.isolate("1")
@@ -156,7 +156,7 @@ def test_a_stuck_candidate_frees_itself() -> None:
 def test_a_non_voter_never_campaigns() -> None:
     """A node that is not in its own configuration never campaigns (TestNonPromotableVoterWithCheckQuorum)."""
     # Upstream takes the node out of its own configuration by hand.
-    peers = {"1": Peer("1", "12", check_quorum=True), "2": Peer("2", "1", check_quorum=True)}
+    peers = {"1": Peer("1", "12"), "2": Peer("2", "1")}
     network = Network(peers, checked=False)
     assert not elections.promotable(network["2"].raft)
     network["2"].tick(ELECTION_TICKS)
@@ -169,7 +169,7 @@ def test_a_non_voter_never_campaigns() -> None:
 
 def test_a_disruptive_follower_unseats_the_leader() -> None:
     """Without pre-vote, who times out beside a working leader costs a term, and no more (TestDisruptiveFollower)."""
-    network = three_that_check(term=1)
+    network = three_that_check(term=1, pre_vote=False)  # pre-vote prevents the disruption
     network.campaign("1")
     assert [(LEADER, 2), (FOLLOWER, 2), (FOLLOWER, 2)] == network.states()
     network["3"].raft.randomized_election_ticks = ELECTION_TICKS + 2
@@ -185,7 +185,7 @@ def test_a_disruptive_follower_unseats_the_leader() -> None:
 
 def test_a_new_member_has_an_election_timeout_to_answer() -> None:
     """A leader of one that adds a second does not step down before that could be heard of (TestAddNodeCheckQuorum)."""
-    peer = Peer("1", "1", check_quorum=True)
+    peer = Peer("1", "1")
     peer.lead()
     peer.tick(ELECTION_TICKS - 1)
     peer.node.propose_membership(MembershipChange((MemberChange(ChangeKind.ADD_VOTER, "2"),)))
@@ -211,7 +211,7 @@ def test_a_new_member_has_an_election_timeout_to_answer() -> None:
 )
 def test_votes_are_refused_while_a_leader_is_heard(pre_vote: bool, elapsed: int, transfer: bool, heard: bool) -> None:
     """Who heard from a leader within an election timeout passes over votes of a newer term: no answer, no new term."""
-    peer = Peer(check_quorum=True, term=1)
+    peer = Peer(term=1)
     peer.step(Heartbeat(to="1", sender="2", term=1))
     peer.raft.election_elapsed = elapsed
 
@@ -225,7 +225,7 @@ def test_votes_are_refused_while_a_leader_is_heard(pre_vote: bool, elapsed: int,
 
 def test_a_leader_ignores_vote_requests_under_stickiness() -> None:
     """A leader with a quorum passes over a candidate that has missed it."""
-    peer = Peer(check_quorum=True)
+    peer = Peer()
     peer.lead()
 
     assert [] == peer.step(RequestVote(to="1", sender="3", term=2, last_index=9, last_term=1))
@@ -241,7 +241,9 @@ def test_a_leader_ignores_vote_requests_under_stickiness() -> None:
     ],
     ids=["an append", "a heartbeat", "a snapshot"],
 )
-@pytest.mark.parametrize("config", [{"check_quorum": True}, {"pre_vote": True}], ids=["check-quorum", "pre-vote"])
+@pytest.mark.parametrize(
+    "config", [{}, {"pre_vote": False}, {"check_quorum": False}], ids=["shipped", "check-quorum", "pre-vote"]
+)
 def test_a_stale_leader_learns_the_newer_term(message: Message, config: dict[str, Any]) -> None:
     """It cannot win back by itself who is in a newer term, so it has to step down."""
     peer = Peer(term=3, **config)
@@ -259,7 +261,7 @@ def test_a_bridge_does_not_keep_a_quorum_apart() -> None:
 
     When the old leader falls silent, another is elected within a few election timeouts.
     """
-    network = net({}, {}, {}, {}, {}, check_quorum=True, pre_vote=True)
+    network = net({}, {}, {}, {}, {})
     network.campaign("1")
     network.cut("1", "3")
     for _ in range(3 * ELECTION_TICKS):
@@ -280,7 +282,7 @@ def test_a_bridge_does_not_keep_a_quorum_apart() -> None:
 
 def test_the_quorum_is_checked_with_answers_of_any_kind() -> None:
     """Acknowledgements and rejections show that somebody is there, as answers to heartbeats do."""
-    peer = Peer(check_quorum=True, election_ticks=5)
+    peer = Peer(election_ticks=5)
     peer.lead()
 
     for _ in range(3):

@@ -76,6 +76,7 @@ def left_with_two_of_five() -> Network:
     network.propose("1", b"some data")
     assert 1 == network["1"].raft.log.committed
     network.recover()
+    network.expire_leader_lease()
     return network
 
 

@@ -17,9 +17,9 @@ FOLLOWER, PRE_CANDIDATE, CANDIDATE, LEADER = Role.FOLLOWER, Role.PRE_CANDIDATE, 
 WITH_AND_WITHOUT_PRE_VOTE = pytest.mark.parametrize("pre_vote", [False, True], ids=["plain", "pre-vote"])
 
 
-def in_role(role: Role, *, term: int = 1) -> Peer:
+def in_role(role: Role, *, term: int = 1, **config: Any) -> Peer:
     """Node 1 of three, in this role; nothing waits to be sent."""
-    peer = Peer()
+    peer = Peer(**config)
     if role is FOLLOWER:
         peer.raft.become_follower(term, "3")
     elif role is PRE_CANDIDATE:
@@ -31,6 +31,14 @@ def in_role(role: Role, *, term: int = 1) -> Peer:
         if role is LEADER:
             peer.raft.become_leader()
     peer.take()
+    return peer
+
+
+def open_to_candidates(role: Role) -> Peer:
+    """Return node 1 in this role, in a state in which it answers candidates of a newer term."""
+    # With CheckQuorum, a leader never answers them (test_a_leader_ignores_vote_requests_under_stickiness).
+    peer = in_role(role, check_quorum=False) if role is LEADER else in_role(role)
+    peer.expire_leader_lease()
     return peer
 
 
@@ -73,6 +81,7 @@ def test_each_node_can_be_elected_in_turn(pre_vote: bool) -> None:
     network = three(pre_vote=pre_vote)
 
     for campaigner in "123":
+        network.expire_leader_lease()
         network.campaign(campaigner)
         assert [LEADER if peer.id == campaigner else FOLLOWER for peer in network] == network.roles()
 
@@ -134,7 +143,7 @@ def test_a_vote_is_refused_for_an_older_log_or_a_second_candidate(
 @pytest.mark.parametrize("role", Role)
 def test_any_role_grants_a_vote_in_a_newer_term(role: Role) -> None:
     """A candidate of a newer term with a newer log gets everybody's vote (TestVoteFromAnyState)."""
-    peer = in_role(role)
+    peer = open_to_candidates(role)
 
     sent = peer.step(RequestVote(to="1", sender="2", term=2, last_term=2, last_index=42))
 
@@ -145,7 +154,7 @@ def test_any_role_grants_a_vote_in_a_newer_term(role: Role) -> None:
 @pytest.mark.parametrize("role", Role)
 def test_any_role_grants_a_pre_vote(role: Role) -> None:
     """A pre-vote binds nobody: it is granted by everybody, and changes nothing (TestPreVoteFromAnyState)."""
-    peer = in_role(role)
+    peer = open_to_candidates(role)
     before = (*peer.state, peer.raft.vote, peer.raft.leader)
 
     sent = peer.step(RequestVote(to="1", sender="2", term=2, last_term=2, last_index=42, pre_vote=True))
@@ -156,7 +165,7 @@ def test_any_role_grants_a_pre_vote(role: Role) -> None:
 
 def test_a_losing_candidate_unseats_the_leader() -> None:
     """A candidate with the shorter log loses, but its newer term unseats the leader (TestDuelingCandidates)."""
-    network = three()
+    network = three(pre_vote=False, check_quorum=False)  # either option protects the leader from the vote request
     network.cut("1", "3")
     network.campaign("1")
     network.campaign("3")
@@ -170,9 +179,12 @@ def test_a_losing_candidate_unseats_the_leader() -> None:
     ]
 
 
-def test_a_losing_pre_candidate_does_not_unseat_the_leader() -> None:
+@pytest.mark.parametrize(
+    ("check_quorum", "loser"), [(False, FOLLOWER), (True, PRE_CANDIDATE)], ids=["rejected", "ignored"]
+)
+def test_a_losing_pre_candidate_does_not_unseat_the_leader(check_quorum: bool, loser: Role) -> None:
     """With pre-vote the same candidate disturbs nobody (TestDuelingPreCandidates, etcd#9333)."""
-    network = three(pre_vote=True)
+    network = three(check_quorum=check_quorum)
     network.cut("1", "3")
     network.campaign("1")
     network.campaign("3")
@@ -181,7 +193,7 @@ def test_a_losing_pre_candidate_does_not_unseat_the_leader() -> None:
     network.recover()
     network.campaign("3")
 
-    assert [(LEADER, 1, 1), (FOLLOWER, 1, 1), (FOLLOWER, 1, 0)] == [
+    assert [(LEADER, 1, 1), (FOLLOWER, 1, 1), (loser, 1, 0)] == [
         (*peer.state, peer.raft.log.last_index()) for peer in network
     ]
 
@@ -190,7 +202,7 @@ def test_a_candidate_concedes() -> None:
     """A candidate that was cut off follows the leader of its own term (TestCandidateConcede)."""
     network = three()
     network.isolate("1")
-    network.campaign("1")
+    network["1"].become_candidate()
     network.campaign("3")
     network.recover()
 
@@ -219,6 +231,8 @@ def test_a_single_node_leads_only_when_its_vote_is_durable() -> None:
     peer.lazy = True
     peer.node.campaign()
     peer.take()
+    peer.persist()  # releases its own pre-vote
+    peer.take()
     assert (CANDIDATE, 1) == peer.state
 
     peer.persist()
@@ -246,11 +260,12 @@ def test_a_candidate_follows_the_leader_of_its_term(kind: type[Message]) -> None
     network = three()
     network.campaign("1")
     network.isolate("3")
-    network.campaign("2")
-    network.campaign("1")
+    for leader, successor in ("12", "21"):
+        network[leader].node.transfer_leadership(successor)
+        network.settle()
     assert [(LEADER, 3), (FOLLOWER, 3), (FOLLOWER, 1)] == network.states()
-    while network["3"].raft.term < 3:
-        network["3"].tick()
+    for _ in range(2):
+        network["3"].become_candidate()
     assert (CANDIDATE, 3) == network["3"].state
 
     network.recover()
@@ -280,7 +295,7 @@ def test_a_late_self_pre_vote_is_ignored() -> None:
 
     (TestCandidateDeliversPreCandidateSelfVoteAfterBecomingCandidate.)
     """
-    peer = Peer(pre_vote=True)
+    peer = Peer()
     peer.lazy = True
     peer.node.campaign()
     peer.take()
@@ -315,10 +330,8 @@ def test_a_self_acknowledgement_of_an_old_term_is_ignored() -> None:
 def test_a_stale_vote_is_not_counted() -> None:
     """A grant of an older term elects nobody in the next (little-raft#44)."""
     peer = Peer()
-    peer.node.campaign()
-    peer.take()
-    peer.node.campaign()
-    peer.take()
+    peer.become_candidate()
+    peer.become_candidate()
 
     peer.step(RequestVoteResponse(to="1", sender="2", term=1))
     assert (CANDIDATE, 2) == peer.state
@@ -329,7 +342,7 @@ def test_a_stale_vote_is_not_counted() -> None:
 
 def test_a_late_pre_vote_is_not_counted_as_a_vote() -> None:
     """A grant of the pre-vote carries the term of the election that follows it, and has no say in that."""
-    peer = Peer("1", "12345", pre_vote=True)
+    peer = Peer("1", "12345")
     peer.node.campaign()
     peer.take()
     for voter in "2345":
@@ -343,7 +356,7 @@ def test_a_late_pre_vote_is_not_counted_as_a_vote() -> None:
 
 def test_a_late_pre_vote_refusal_does_not_count_against_the_vote() -> None:
     """Whoever would not have been for it, as it heard a leader then, may be for it now."""
-    peer = Peer(pre_vote=True)
+    peer = Peer()
     peer.node.campaign()
     peer.take()
     peer.step(RequestVoteResponse(to="1", sender="2", term=1, pre_vote=True))
@@ -358,7 +371,7 @@ def test_a_late_pre_vote_refusal_does_not_count_against_the_vote() -> None:
 
 def test_a_late_vote_is_not_counted_as_a_pre_vote() -> None:
     """It was given for an election that is over: nobody has said that he would elect this node in the next one."""
-    peer = Peer("1", "12345", pre_vote=True)
+    peer = Peer("1", "12345")
     peer.raft.become_candidate()
     peer.take()
     peer.node.campaign()
@@ -401,7 +414,7 @@ def test_the_election_timer_restarts(message: Message) -> None:
 )
 def test_the_election_timer_runs_on(message: Message) -> None:
     """Neither who only asks nor who leads no more keeps others from campaigning (5.2; openraft#2080)."""
-    peer = Peer(term=2, election_ticks=10, check_quorum=True)
+    peer = Peer(term=2, election_ticks=10)
     peer.tick(9)
 
     assert peer.step(message)  # it is answered
@@ -434,8 +447,7 @@ def test_refusing_a_vote_does_not_reset_the_election_timer() -> None:
 def test_a_vote_stands_when_the_candidate_steps_down() -> None:
     """A candidate that follows another in the same term has voted in it already (akka-raft#56)."""
     peer = Peer()
-    peer.node.campaign()
-    peer.take()
+    peer.become_candidate()
     peer.step(AppendEntries(to="1", sender="2", term=1))
     assert (FOLLOWER, 1, "1") == (*peer.state, peer.raft.vote)
 
@@ -465,7 +477,7 @@ def test_the_election_timeout_is_drawn_uniformly(elapsed: int, probability: floa
 def test_every_role_steps_down_for_a_newer_term(role: Role) -> None:
     """By a vote request without knowing the leader yet, by an append with it (TestAllServerStepdown)."""
     last_index = 1 if role is LEADER else 0
-    peer = in_role(role)
+    peer = open_to_candidates(role)
     peer.step(RequestVote(to="1", sender="2", term=3, last_term=3))
     assert (FOLLOWER, 3, NO_NODE) == (*peer.state, peer.raft.leader)
     assert last_index == peer.raft.log.last_index()

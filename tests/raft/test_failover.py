@@ -9,7 +9,7 @@ from replikv.raft.roles import Role
 
 
 def led_by_1(count=3, **config):
-    network = net(*[{}] * count, pre_vote=True, check_quorum=True, **config)
+    network = net(*[{}] * count, **config)
     for peer in network:
         peer.raft.leader_contact_elapsed = 10  # no promise of an earlier run
     network.campaign("1")

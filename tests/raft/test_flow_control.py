@@ -46,19 +46,21 @@ def answer_heartbeat(peer: Peer) -> list[AppendEntries]:
 
 
 @pytest.mark.parametrize(
-    ("index", "reject", "match", "next_index", "sent"),
+    ("index", "reject", "match", "next_index", "sent", "piggyback_commit"),
     [
-        pytest.param(3, True, 0, 3, [], id="stale reject"),
-        pytest.param(2, True, 0, 2, [(1, 0)], id="reject: probe one lower"),
-        pytest.param(2, False, 2, 4, [(2, 2), (2, 2)], id="accept: replicate, and tell everybody the commit"),
-        pytest.param(0, False, 0, 4, [(0, 0)], id="accept at the origin: replicate"),
+        pytest.param(3, True, 0, 3, [], True, id="stale reject"),
+        pytest.param(2, True, 0, 2, [(1, 0)], True, id="reject: probe one lower"),
+        pytest.param(2, False, 2, 4, [(2, 2), (3, 2), (2, 2)], True, id="accept: replicate, then send the commit"),
+        # etcd broadcasts the commit index immediately, so one message to node 2 carries both.
+        pytest.param(2, False, 2, 4, [(2, 2), (2, 2)], False, id="accept: replicate, and tell everybody the commit"),
+        pytest.param(0, False, 0, 4, [(0, 0)], True, id="accept at the origin: replicate"),
     ],
 )
 def test_an_answer_moves_the_progress(
-    index: int, reject: bool, match: int, next_index: int, sent: list[tuple[int, int]]
+    index: int, reject: bool, match: int, next_index: int, sent: list[tuple[int, int]], piggyback_commit: bool
 ) -> None:
     """Log L[1,1] and the no-op at 3; 2 is probed at 3 (TestLeaderAppResp). sent = (previous index, commit)."""
-    peer, progress = leader_of("123", log=terms(1, 1))
+    peer, progress = leader_of("123", log=terms(1, 1), piggyback_commit=piggyback_commit)
     assert (0, 3) == (progress.match, progress.next)
 
     messages = only(
@@ -365,6 +367,7 @@ def test_a_new_leader_resets_the_uncommitted_size() -> None:
     network.propose("1", SOME)
     network["1"].raft.become_follower(2, NO_NODE)
     network.recover()
+    network.expire_leader_lease()
     network.ignore(AppendEntries)
     network.campaign("1")
     assert (3, 0) == (network["1"].raft.log.last_index(), network["1"].raft.uncommitted_bytes)

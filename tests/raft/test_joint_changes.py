@@ -52,8 +52,7 @@ def test_an_explicit_joint_configuration_stays() -> None:
 def test_both_halves_commit_and_elect() -> None:
     """A majority of one half only is none (thesis 4.3)."""
     peer = Peer("1", Membership(voters=frozenset("123"), outgoing=frozenset("145")))
-    peer.node.campaign()
-    peer.take()
+    peer.become_candidate()
     for sender in "23":
         peer.step(RequestVoteResponse(to="1", sender=sender, term=1))
     assert CANDIDATE is peer.raft.role
@@ -72,14 +71,14 @@ def test_a_new_leader_leaves_the_joint_configuration() -> None:
     """The one that entered it is gone before it could leave it (etcd#12136)."""
     network = three()
     network.campaign("1")
-    network.ignore(TimeoutNow)
+    network.hold(TimeoutNow)
     network["1"].node.propose_membership(change("l2", Transition.JOINT_IMPLICIT))
     assert network["1"].node.transfer_leadership("3")
     network.settle()
     # All have applied the entry into it, and the transfer has kept the leader from leaving it.
     assert [True] * 3 == [peer.raft.membership.joint for peer in network]
 
-    network.campaign("3")
+    network.settle(*network.held)
 
     assert [False] * 3 == [peer.raft.membership.joint for peer in network]
     assert {frozenset("13")} == everybody(network)
@@ -118,7 +117,7 @@ def test_leaving_a_joint_configuration_ignores_the_uncommitted_limit() -> None:
 @pytest.mark.parametrize("stage", ["appended", "joint"])
 def test_three_voters_are_replaced_at_once(stage: str, lost: str) -> None:
     """Whoever is lost on the way, the change comes to its end, and nothing that was committed is lost (thesis 4.3)."""
-    network = Network({node_id: Peer(node_id, "123", check_quorum=True, pre_vote=True) for node_id in "123456"})
+    network = Network({node_id: Peer(node_id, "123") for node_id in "123456"})
     network.campaign("1")
     network.propose("1", b"before")
     if stage == "appended":
@@ -149,9 +148,10 @@ def commands(peer: Peer) -> list[bytes]:
     return [entry.data for entry in peer.applied if entry.kind == EntryKind.COMMANDS and entry.data]
 
 
-def test_a_change_of_one_half_only_is_not_decided() -> None:
+@pytest.mark.parametrize(("pre_vote", "stuck_as"), [(False, CANDIDATE), (True, Role.PRE_CANDIDATE)])
+def test_a_change_of_one_half_only_is_not_decided(pre_vote: bool, stuck_as: Role) -> None:
     """Neither half elects without the other while the configuration is joint."""
-    network = Network({node_id: Peer(node_id, "123") for node_id in "12345"})
+    network = Network({node_id: Peer(node_id, "123", pre_vote=pre_vote) for node_id in "12345"})
     network.campaign("1")
     network["1"].node.propose_membership(change("v4 v5 r2 r3", Transition.JOINT_EXPLICIT))
     network.settle()
@@ -162,7 +162,8 @@ def test_a_change_of_one_half_only_is_not_decided() -> None:
     network.isolate("1")
     for old, new in itertools.product("23", "45"):
         network.cut(old, new)
+    network.expire_leader_lease()
     network.campaign("2")
     network.campaign("4")
 
-    assert [LEADER, CANDIDATE, FOLLOWER, CANDIDATE, FOLLOWER] == network.roles()
+    assert [LEADER, stuck_as, FOLLOWER, stuck_as, FOLLOWER] == network.roles()

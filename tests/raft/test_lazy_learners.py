@@ -17,12 +17,12 @@ def cluster(lazy_on="12345", **config):
         node_id: Peer(
             node_id,
             members,
-            piggyback_commit=True,
             lazy_learner=(lambda record: "lazy" in record.attributes) if node_id in lazy_on else None,
             **config,
         )
         for node_id in "12345"
     }
+    peers["1"].sends_commit = False  # the tests call announce()
     network = Network(peers)
     network.campaign("1")
     announce(network)

@@ -54,6 +54,7 @@ def test_a_promoted_learner_can_be_elected() -> None:
     network.settle()
     network.beat("1")
     assert {frozenset("12")} == everybody(network)
+    network["1"].tick(20)  # its heartbeats are lost, so it steps down and is free to vote
     network.settle(*network["2"].tick(20))
 
     assert [FOLLOWER, LEADER] == network.roles()
@@ -81,8 +82,7 @@ def test_a_non_member_can_vote() -> None:
 def test_the_votes_of_others_do_not_count() -> None:
     """Nor do those of learners, or of who is no member by the candidate's configuration (akka-raft#49)."""
     peer = Peer("1", Membership(voters=frozenset("123"), learners=frozenset("4")))
-    peer.node.campaign()
-    peer.take()
+    peer.become_candidate()
 
     for sender in "459":
         peer.step(RequestVoteResponse(to="1", sender=sender, term=1))
@@ -124,13 +124,18 @@ def test_a_read_asks_voters_only() -> None:
 def test_a_learner_hears_some_of_the_heartbeats() -> None:
     """One in seven, and three in each election timeout while it lacks entries; a voter hears all ten."""
     leader = leader_of_a_learner(election_ticks=10)
-    heard = [[message.to for message in only(leader.tick(), Heartbeat)] for _ in range(40)]
+
+    def tick() -> list[str]:
+        leader.step(HeartbeatResponse(to="1", sender="2", term=1))  # keeps the leader's quorum
+        return [message.to for message in only(leader.tick(), Heartbeat)]
+
+    heard = [tick() for _ in range(40)]
 
     assert all("2" in ids and "3" in ids for ids in heard)
     for start in range(30):
         assert 1 == sum("4" in ids for ids in heard[start : start + 7])
     leader.node.propose(b"lost")
-    assert 3 <= [message.to for message in only(leader.tick(10), Heartbeat)].count("4") <= 5
+    assert 3 <= sum(tick().count("4") for _ in range(10)) <= 5
 
 
 def test_a_learner_whose_log_is_being_found_hears_every_heartbeat() -> None:

@@ -326,7 +326,7 @@ def test_a_late_change_does_not_undo_a_snapshot() -> None:
 
 def test_a_replacement_of_all_members_one_by_one() -> None:
     """1, 2, 3 become 4, 5, 6; the leader hands over when it is its turn, and nothing is lost (thesis 4)."""
-    network = Network({node_id: Peer(node_id, "123", check_quorum=True) for node_id in "123456"})
+    network = Network({node_id: Peer(node_id, "123") for node_id in "123456"})
     network.campaign("1")
     for gone, come in zip("123", "456", strict=True):
         [leader] = [peer for peer in network if peer.raft.role is LEADER]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 from logs import terms
 from network import FRESH, HOLE, Peer, accept, net, only
@@ -28,8 +30,7 @@ def test_a_newer_term_is_followed(role: Role) -> None:
     if role is Role.FOLLOWER:
         peer.raft.become_follower(1, "2")
     else:
-        peer.node.campaign()
-        peer.take()
+        peer.become_candidate()
     if role is Role.LEADER:
         peer.step(vote("2", term=1))
     assert (role, 1) == peer.state
@@ -39,13 +40,21 @@ def test_a_newer_term_is_followed(role: Role) -> None:
     assert (Role.FOLLOWER, 2, "2") == (*peer.state, peer.raft.leader)
 
 
-def test_an_older_term_is_turned_away() -> None:
+@pytest.mark.parametrize(
+    ("config", "replies"),
+    [
+        pytest.param({}, [AppendEntriesResponse(to="2", sender="1", term=2)], id="shipped"),
+        # Without these options, etcd leaves it to vote requests to tell a stale leader the newer term.
+        pytest.param({"pre_vote": False, "check_quorum": False}, [], id="plain"),
+    ],
+)
+def test_an_older_term_is_turned_away(config: dict[str, Any], replies: list[AppendEntriesResponse]) -> None:
     """A request with a stale term changes nothing (5.1; TestRejectStaleTermMessage)."""
-    peer = Peer(term=2)
+    peer = Peer(term=2, **config)
 
     sent = peer.step(AppendEntries(to="1", sender="2", term=1, entries=tuple(terms(1))))
 
-    assert [] == sent
+    assert replies == sent
     assert [] == peer.log
     assert (Role.FOLLOWER, 2, NO_NODE) == (*peer.state, peer.raft.leader)
 
@@ -84,7 +93,8 @@ def test_an_election_is_started_after_the_timeout(role: Role) -> None:
         peer.raft.become_candidate()
     peer.take()
 
-    sent = peer.tick(19)
+    peer.tick(19)
+    sent = peer.win_pre_vote()
 
     assert (Role.CANDIDATE, 2) == peer.state
     assert "1" == peer.raft.vote
@@ -113,8 +123,7 @@ def test_an_election_is_started_after_the_timeout(role: Role) -> None:
 def test_a_majority_of_grants_or_refusals_decides_an_election(size: int, answers: str, role: Role) -> None:
     """A majority of grants elects, a majority of refusals ends it, all else waits (TestLeaderElectionInOneRoundRPC)."""
     peer = Peer("1", "12345"[:size])
-    peer.node.campaign()
-    peer.take()
+    peer.become_candidate()
 
     for answer in answers.split():
         peer.step(vote(answer[0], term=1, granted=answer[1] == "y"))
@@ -147,8 +156,7 @@ def test_one_vote_per_term(voted: str, candidate: str, reject: bool) -> None:
 def test_a_candidate_gives_way_to_a_leader(term: int) -> None:
     """A candidate that hears from a leader of its term or a newer one follows it (5.2; TestCandidateFallback)."""
     peer = Peer()
-    peer.node.campaign()
-    peer.take()
+    peer.become_candidate()
 
     peer.step(AppendEntries(to="1", sender="2", term=term))
 
@@ -160,6 +168,7 @@ def reset(peer: Peer, role: Role) -> None:
     if role is Role.FOLLOWER:
         peer.raft.become_follower(peer.raft.term + 1, "2")
     else:
+        peer.raft.become_pre_candidate()
         peer.raft.become_candidate()
     peer.raft.messages_after_append.clear()
 
@@ -376,7 +385,7 @@ def test_follower_logs_converge_to_the_leader(follower: list[Entry]) -> None:
         {"log": follower, "term": 7},
         HOLE,
     )
-    network.campaign("1")
+    network.settle(*network["1"].become_candidate())
     network.settle(vote("3", term=9))
     assert (Role.LEADER, 9) == network["1"].state
 
@@ -396,7 +405,8 @@ def test_a_vote_request_has_the_last_index_and_term(log: list[Entry], term: int)
     peer = Peer()
     peer.step(AppendEntries(to="1", sender="2", term=term - 1, entries=tuple(log)))
 
-    sent = peer.tick(19)
+    peer.tick(19)
+    sent = peer.win_pre_vote()
 
     assert [
         RequestVote(to=node_id, sender="1", term=term, last_index=len(log), last_term=log[-1].term) for node_id in "23"
@@ -506,6 +516,7 @@ def test_entries_of_an_older_term_become_stable_with_the_newer() -> None:
     peer = Peer()
     peer.lazy = True
     peer.step(AppendEntries(to="1", sender="2", term=1, entries=tuple(terms(1, 1)), commit=2))
+    peer.expire_leader_lease()
     peer.step(RequestVote(to="1", sender="3", term=2, last_index=2, last_term=1))
 
     peer.persist()

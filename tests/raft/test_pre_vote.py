@@ -16,23 +16,25 @@ from replikv.raft.roles import Role
 FOLLOWER, PRE_CANDIDATE, CANDIDATE, LEADER = Role.FOLLOWER, Role.PRE_CANDIDATE, Role.CANDIDATE, Role.LEADER
 
 
-def three_in_term_1(**config: bool) -> Network:
+def three_in_term_1() -> Network:
     """Three voters in term 1."""
-    return three(term=1, **config)
+    return three(term=1)
 
 
 def test_a_node_with_a_smaller_term_completes_an_election() -> None:
     """A node that missed a term is part of the next quorum (TestNodeWithSmallerTermCanCompleteElection)."""
-    network = three_in_term_1(pre_vote=True)
+    network = three_in_term_1()
     network.isolate("3")
     network.campaign("1")
     assert (LEADER, 2) == network["1"].state
     network.campaign("3")
-    network.campaign("2")
+    network["1"].node.transfer_leadership("2")
+    network.settle()
     assert [(FOLLOWER, 3), (LEADER, 3), (PRE_CANDIDATE, 1)] == network.states()
 
     network.recover()
     network.isolate("2")
+    network.expire_leader_lease()
     network.campaign("3")
     network.campaign("1")
 
@@ -41,7 +43,7 @@ def test_a_node_with_a_smaller_term_completes_an_election() -> None:
 
 def test_a_split_vote_ends() -> None:
     """Two that pass their pre-votes at once may split the vote; the next one wins (TestPreVoteWithSplitVote)."""
-    network = three_in_term_1(pre_vote=True)
+    network = three_in_term_1()
     network.campaign("1")
     network.isolate("1")
     network.campaign("2", "3")
@@ -54,7 +56,7 @@ def test_a_split_vote_ends() -> None:
 
 def test_a_stale_pre_vote_is_not_counted() -> None:
     """What was told for a campaign that another one has overtaken begins none: nobody was asked about that."""
-    peer = Peer("1", term=1, pre_vote=True)
+    peer = Peer("1", term=1)
     peer.node.campaign()
     peer.take()
     peer.step(RequestVote(to="1", sender="3", term=2, last_index=9, last_term=9))
@@ -71,7 +73,7 @@ def test_a_stale_pre_vote_is_not_counted() -> None:
 
 def test_a_pre_candidate_lets_another_pass_under_stickiness() -> None:
     """A node that gave up on its leader does not hold up others by it (TestPreVoteWithCheckQuorum)."""
-    network = three_in_term_1(pre_vote=True, check_quorum=True)
+    network = three_in_term_1()
     network.campaign("1")
     network.isolate("1")
     assert [LEADER, FOLLOWER, FOLLOWER] == network.roles()
@@ -84,7 +86,7 @@ def test_a_pre_candidate_lets_another_pass_under_stickiness() -> None:
 
 def migrated() -> Network:
     """Node 3, without pre-vote, was cut off and has reached term 4 with a shorter log; now it has pre-vote too."""
-    network = net({"pre_vote": True}, {"pre_vote": True}, {}, term=1)
+    network = net({}, {}, {"pre_vote": False}, term=1)
     network.campaign("1")
     network.isolate("3")
     network.propose("1", b"some data")
@@ -101,6 +103,7 @@ def test_a_migrated_cluster_completes_an_election() -> None:
     """A high term with a short log does not block the others for ever (TestPreVoteMigrationCanCompleteElection)."""
     network = migrated()
     network.isolate("1")
+    network.expire_leader_lease()
     network.campaign("3")
     network.campaign("2")
     assert [FOLLOWER, PRE_CANDIDATE] == network.roles()[1:]
@@ -126,7 +129,7 @@ def test_a_stuck_pre_candidate_is_freed() -> None:
 
 def test_a_follower_that_rejoins_does_not_disrupt() -> None:
     """A leader survives the pre-vote of a node that was cut off (TestDisruptiveFollowerPreVote, etcd#9333)."""
-    network = three_in_term_1(pre_vote=True, check_quorum=True)
+    network = three_in_term_1()
     network.campaign("1")
     network.isolate("3")
     for _ in range(3):
@@ -152,7 +155,7 @@ def test_a_pre_vote_of_an_older_term_is_answered(pre_vote: bool) -> None:
 
 def test_a_rejected_pre_vote_brings_the_newer_term() -> None:
     """The asker follows the term of whoever refuses it, and may ask in it."""
-    peer = Peer(term=2, pre_vote=True)
+    peer = Peer(term=2)
     peer.node.campaign()
     peer.take()
     assert (PRE_CANDIDATE, 2) == peer.state
@@ -164,7 +167,7 @@ def test_a_rejected_pre_vote_brings_the_newer_term() -> None:
 
 def test_a_pre_vote_leaves_no_trace() -> None:
     """Asking changes neither term nor vote, on disk neither, however often it is done (thesis 9.6)."""
-    peer = Peer(term=2, vote="3", pre_vote=True)
+    peer = Peer(term=2, vote="3")
 
     peer.tick(100)
 

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 from logs import indexes, snapshot_at, terms
-from network import Peer, accept
+from network import SHIPPED, Peer, accept
 
 from replikv.errors import ConfigurationError, InternalError
 from replikv.raft.core import Config
@@ -55,7 +55,7 @@ def test_a_node_restarts_from_a_snapshot() -> None:
     storage.install(snapshot_at(2, 1, "1", "2"))
     storage.append([Entry(3, 1, b"foo")])
     storage.hard_state = HardState(1, "", 3)
-    node = RawNode(Config(node_id="1", applied=2), storage, Random(1))
+    node = RawNode(Config(node_id="1", applied=2, **SHIPPED), storage, Random(1))
 
     ready = node.ready()
 
@@ -156,7 +156,8 @@ def test_a_commit_index_is_written_where_it_is_asked_for() -> None:
 def test_a_commit_index_is_sent_once() -> None:
     """With ``piggyback_commit``: by the next entries, or when it is asked for; then there is nothing more to tell."""
     for proposes in (False, True):
-        peer = Peer("1", "123", piggyback_commit=True)
+        peer = Peer("1", "123")
+        peer.sends_commit = False
         peer.lead()
         assert peer.raft.commit_unsent
         if proposes:

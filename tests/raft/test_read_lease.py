@@ -29,7 +29,7 @@ LEASE = lease_ticks(ELECTION_TICKS)
 
 def under_lease(members: str = "123", **config: Any) -> Peer:
     """A leader of term 1 that has committed its no-op, and whose round of heartbeats of time 0 is not answered yet."""
-    peer = Peer("1", members, check_quorum=True, read_lease=True, **config)
+    peer = Peer("1", members, read_lease=True, **config)
     peer.raft.leader_contact_elapsed = ELECTION_TICKS
     peer.lead()
     peer.node.set_time(0.0)
@@ -53,7 +53,7 @@ def read_at(peer: Peer, now: float, context: int = 7) -> list[ReadState]:
 
 def three_under_lease() -> Network:
     """Three with leases; 1 leads, and has a lease from time 0 on."""
-    network = three(check_quorum=True, read_lease=True)
+    network = three(read_lease=True)
     for peer in network:
         peer.raft.leader_contact_elapsed = ELECTION_TICKS
     network.campaign("1")
@@ -203,7 +203,7 @@ def test_a_lease_is_renewed_by_the_tick() -> None:
 
 def test_a_new_leader_has_no_lease() -> None:
     """Nor does it answer at all before it has committed in its own term (thesis 6.4)."""
-    peer = Peer("1", "123", check_quorum=True, read_lease=True)
+    peer = Peer("1", "123", read_lease=True)
     peer.raft.leader_contact_elapsed = ELECTION_TICKS
     peer.lead(acknowledged=False)
     peer.node.set_time(0.0)
@@ -273,7 +273,7 @@ def test_a_change_of_the_voters_revokes_the_lease() -> None:
 @pytest.mark.parametrize("pre_vote", [False, True])
 def test_the_promise_outlives_a_restart(pre_vote: bool) -> None:
     """A member that has started does not know whom it answered before: it votes for nobody for an election timeout."""
-    peer = Peer(term=1, check_quorum=True, read_lease=True)
+    peer = Peer(term=1, read_lease=True)
     request = RequestVote(to="1", sender="3", term=2, last_index=9, last_term=1, pre_vote=pre_vote)
     peer.raft.randomized_election_ticks = 2 * ELECTION_TICKS
     peer.tick(ELECTION_TICKS - 1)
@@ -286,7 +286,7 @@ def test_the_promise_outlives_a_restart(pre_vote: bool) -> None:
 
 def test_the_promise_outlives_a_newer_term() -> None:
     """A term heard of elsewhere makes a member forget its leader, and not what it has promised."""
-    peer = Peer(term=1, check_quorum=True, read_lease=True)
+    peer = Peer(term=1, read_lease=True)
     peer.tick(ELECTION_TICKS - 1)
     peer.step(Heartbeat(to="1", sender="2", term=1, read_position=4))
     peer.step(RequestVoteResponse(to="1", sender="3", term=2, reject=True))
@@ -298,7 +298,7 @@ def test_the_promise_outlives_a_newer_term() -> None:
 
 def test_a_node_bound_by_a_promise_refuses_to_campaign() -> None:
     """The own vote is promised as well; the leader's request is another matter."""
-    peer = Peer(term=1, check_quorum=True, read_lease=True)
+    peer = Peer(term=1, read_lease=True)
     peer.step(Heartbeat(to="1", sender="2", term=1))
 
     peer.node.campaign()

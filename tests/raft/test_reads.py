@@ -103,6 +103,7 @@ def test_old_answers_do_not_confirm_new_reads() -> None:
     network.read("2", 65)
     assert 2 == len(network.held)
     network.isolate("1")
+    network.expire_leader_lease()
     network.campaign("2")
     network.propose("2", b"new")
     assert (Role.LEADER, 1) == network["1"].state
@@ -138,6 +139,7 @@ def test_an_old_leader_passes_reads_on() -> None:
         assert network[node_id].node.read_index(int(node_id))
         asked += network[node_id].take()
     assert [("1", "2", 0), ("1", "3", 0)] == [(message.to, message.sender, message.term) for message in asked]
+    network.expire_leader_lease()
     network.campaign("3")
 
     passed_on = network["1"].step(*asked)

@@ -29,7 +29,8 @@ def test_a_removed_member_learns_of_its_removal() -> None:
     than it is known to have.
     """
     for paused, match, commit in ((False, 2, 2), (True, 2, 2), (True, 1, 1)):
-        peer = Peer("1", "123", piggyback_commit=True)
+        peer = Peer("1", "123")
+        peer.sends_commit = False
         peer.lead()
         peer.node.propose_membership(change("r3"))
         appends = {message.to: message for message in only(peer.take(), AppendEntries)}
@@ -47,8 +48,7 @@ def test_a_removed_member_learns_of_its_removal() -> None:
 def test_a_candidate_that_is_removed_gives_up() -> None:
     """It would count votes of a configuration in which it has none."""
     peer = Peer("1", "123", log=[entry_of(change("r1"))], term=1)
-    peer.node.campaign()
-    peer.take()
+    peer.become_candidate()
     assert CANDIDATE is peer.raft.role
 
     peer.node.apply_membership(peer.log[0])
@@ -63,7 +63,7 @@ def test_a_candidate_that_is_removed_gives_up() -> None:
 @pytest.mark.parametrize("transition", [Transition.AUTO, Transition.JOINT_IMPLICIT])
 def test_a_leader_that_is_removed_hands_over(transition: Transition) -> None:
     """It passes on that the change is committed, and has another campaign at once (thesis 4.2.2)."""
-    network = three(check_quorum=True, pre_vote=True)
+    network = three()
     network.campaign("1")
     network["1"].node.propose_membership(change("r1", transition))
     network.settle()
@@ -115,6 +115,7 @@ def test_a_removed_leader_commits_without_itself() -> None:
 def test_a_removed_leader_asks_again_until_its_time_is_up(piggyback_commit: bool) -> None:
     """The successor may not have applied the removal yet, and so not campaign; after a timeout it steps down anyway."""
     peer = Peer("1", "12", piggyback_commit=piggyback_commit)
+    peer.sends_commit = False
     peer.lead()
     peer.node.propose_membership(change("r1"))
     peer.take()
@@ -195,8 +196,7 @@ def test_vote_messages_carry_the_commit_index(commit: int, commit_term: int, com
     assert (True, committed, 1) == (refusal.reject, refusal.commit, refusal.commit_term)
 
     candidate = Peer(log=terms(1, 1, 1), term=1, commit=1)
-    candidate.node.campaign()
-    candidate.take()
+    candidate.become_candidate()
     candidate.step(RequestVoteResponse(to="1", sender="2", term=2, reject=True, commit=commit, commit_term=commit_term))
     assert (CANDIDATE, committed) == (candidate.raft.role, candidate.raft.log.committed)
 
@@ -208,7 +208,7 @@ def test_a_granted_vote_carries_the_commit_index():
     removed = Peer("2", joint, log=log, term=1, commit=2)
     removed.take()
     assert frozenset("34") == removed.raft.membership.voters
-    left = {node_id: Peer(node_id, joint, log=log, term=1, commit=1, pre_vote=True) for node_id in "34"}
+    left = {node_id: Peer(node_id, joint, log=log, term=1, commit=1) for node_id in "34"}
     network = Network({"2": removed, **left})
 
     for _ in range(3):

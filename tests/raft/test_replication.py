@@ -42,6 +42,7 @@ def test_proposals_of_two_leaders_are_replicated() -> None:
     network = three()
     network.campaign("1")
     network.propose("1", b"one")
+    network.expire_leader_lease()
     network.campaign("2")
     network.propose("2", b"two")
 
@@ -52,6 +53,7 @@ def test_messages_of_an_old_leader_are_ignored() -> None:
     """A late append of an older term changes no log (TestOldMessages, camunda#5360)."""
     network = three()
     for campaigner in "121":
+        network.expire_leader_lease()
         network.campaign(campaigner)
     assert (Role.LEADER, 3) == network["1"].state
 
@@ -75,7 +77,7 @@ def test_messages_of_an_old_leader_are_ignored() -> None:
 def test_a_proposal_needs_a_majority(peers: list[dict[str, Any] | None], committed: bool) -> None:
     """With one it reaches all live nodes; without one nobody leads, and it is refused (TestProposal)."""
     network = net(*peers)
-    network.campaign("1")
+    network.settle(*network["1"].become_candidate())
 
     if committed:
         network.propose("1", SOME)
@@ -147,12 +149,12 @@ def test_an_append_is_checked_against_the_previous_entry(
 
 
 @pytest.mark.parametrize("role", [Role.FOLLOWER, Role.CANDIDATE, Role.LEADER])
-def test_messages_of_an_old_term_have_no_effect(role: Role) -> None:
+@pytest.mark.parametrize("shipped", [True, False], ids=["shipped", "plain"])
+def test_messages_of_an_old_term_have_no_effect(role: Role, shipped: bool) -> None:
     """Whatever they say, and whoever they reach (TestStepIgnoreOldTermMsg; 5.1)."""
-    peer = Peer(log=terms(1), term=1)
+    peer = Peer(log=terms(1), term=1, pre_vote=shipped, check_quorum=shipped)
     if role is not Role.FOLLOWER:
-        peer.node.campaign()
-        peer.take()
+        peer.become_candidate()
     if role is Role.LEADER:
         peer.step(RequestVoteResponse(to="1", sender="2", term=2))
     peer.step(*([Heartbeat(to="1", sender="3", term=2)] if role is Role.FOLLOWER else []))
@@ -169,7 +171,9 @@ def test_messages_of_an_old_term_have_no_effect(role: Role) -> None:
         RequestVoteResponse(to="1", sender="3", term=1),
         TimeoutNow(to="1", sender="2", term=1),
     ):
-        assert [] == peer.step(message)
+        # With either option, a stale leader is told the newer term.
+        answered = shipped and isinstance(message, AppendEntries | Heartbeat | InstallSnapshot)
+        assert ([AppendEntriesResponse(to="2", sender="1", term=2)] if answered else []) == peer.step(message)
         assert before == (*peer.state, peer.raft.vote, peer.raft.leader, peer.log, peer.raft.log.committed)
 
 

@@ -82,7 +82,7 @@ def test_a_transfer_to_an_up_to_date_node_is_immediate(at: str) -> None:
 @pytest.mark.parametrize("pre_vote", [False, True])
 def test_a_transfer_overrides_leader_stickiness(pre_vote: bool) -> None:
     """The leader's own wish overrides leader stickiness, and no pre-vote is asked for (...WithCheckQuorum)."""
-    network = led_by_1(check_quorum=True, pre_vote=pre_vote)
+    network = led_by_1(pre_vote=pre_vote)
     for _ in range(3):
         network["1"].node.tick()
         network.settle()
@@ -178,8 +178,7 @@ def test_a_transfer_request_without_a_leader_is_dropped() -> None:
     """Neither a follower of nobody nor a candidate passes it on."""
     peer = Peer()
     assert not peer.node.transfer_leadership("2")
-    peer.node.campaign()
-    peer.take()
+    peer.become_candidate()
     assert not peer.node.transfer_leadership("2")
 
     assert [] == peer.step(TransferLeadership(to="1", sender="3", term=1, transferee="2"))
@@ -188,6 +187,7 @@ def test_a_transfer_request_without_a_leader_is_dropped() -> None:
 def test_a_request_of_an_old_term_is_ignored() -> None:
     """It was meant for a leader that was."""
     network = led_by_1()
+    network.expire_leader_lease()
     network.campaign("2")
 
     network.settle(TransferLeadership(to="2", sender="3", term=1, transferee="3"))
@@ -261,6 +261,9 @@ def test_proposals_are_refused_meanwhile() -> None:
 def test_a_newer_term_ends_a_transfer() -> None:
     """Somebody else was elected meanwhile (...ReceiveHigherTermVote)."""
     network = pending()
+    network.recover()
+    network.cut("1", "3")  # 2 needs the vote of 3, because the leader ignores candidates
+    network.expire_leader_lease()
 
     network.campaign("2")
 
@@ -302,7 +305,8 @@ def test_a_transfer_ends_when_the_successor_loses_its_vote(changes: list[MemberC
     network.recover()
     network.ignore(TimeoutNow)
     for _ in range(3):
-        network["1"].node.tick()
+        for peer in network:  # a follower repeats a lost acknowledgement only after its own next tick
+            peer.node.tick()
         network.settle()
 
     assert (LEADER, NO_NODE) == (network["1"].raft.role, network["1"].raft.transferee)
