@@ -16,7 +16,7 @@ import sys
 from random import Random
 from typing import Any
 
-from network import voters
+from network import SHIPPED, voters
 from restartable import Node, State
 
 from replikv.raft.entries import NO_NODE, EntryKind, SnapshotMetadata
@@ -31,6 +31,11 @@ STEPS = 400
 """Enough for some elections, changes and crashes; most of what goes wrong does so in few steps."""
 
 TRACE_LINES = 60
+
+
+def runs_as_shipped(seed: int) -> bool:
+    """Return whether the seed uses the shipped options. Every fifth seed draws the options at random."""
+    return seed % 5 != 4
 
 
 class Storm:
@@ -51,6 +56,8 @@ class Storm:
             "election_ticks": random.choice([4, 8]),
             "lazy_learner": (lambda _: True) if seed % 2 else None,
         }
+        if runs_as_shipped(seed):
+            config.update(SHIPPED)
         self.config = config
         first = voters(*NODES[: random.choice([1, 2, 3, 3, 3])])
         self.nodes = {node_id: Node(node_id, first, config, random) for node_id in NODES}

@@ -7,12 +7,13 @@ have tests of their own, where each step is laid out by hand.
 
 from __future__ import annotations
 
+import itertools
 import re
 from collections.abc import Callable
 from typing import Any
 
 import pytest
-from storms import STEPS, Storm
+from storms import STEPS, Storm, runs_as_shipped
 
 from replikv.raft import changer, elections, invariants, leader, progress, reads, reconfiguration, replication
 from replikv.raft.core import Raft
@@ -28,7 +29,7 @@ from replikv.raft.stable import MemoryStorage
 
 Plant = Callable[[pytest.MonkeyPatch], None]
 SEEDS = 300
-"""Most bugs show within ten seeds, the rarest in one of a hundred."""
+"""Most bugs show within ten seeds, the rarest in one of 150."""
 
 
 def electing_by_one_vote(patch: pytest.MonkeyPatch) -> None:
@@ -223,27 +224,27 @@ def leasing_in_ticks(patch: pytest.MonkeyPatch) -> None:
 
 
 PLANTS: list[tuple[Plant, str, int]] = [
-    (electing_by_one_vote, "election safety", 0),
+    (electing_by_one_vote, "election safety", 1),
     (voting_twice, "one vote per term", 1),
     (giving_in_to_a_follower, "leader append-only", 0),
-    (appending_anywhere, "log matching", 1),
-    (voting_without_looking_at_the_log, "leader completeness", 4),
-    (counting_one_half, "leader completeness", 132),
-    (counting_half, "state machine safety", 6),
-    (committing_backwards, "monotonic positions", 1),
+    (appending_anywhere, "log matching", 7),
+    (voting_without_looking_at_the_log, "leader completeness", 7),
+    (counting_one_half, "leader completeness", 52),
+    (counting_half, "state machine safety", 73),
+    (committing_backwards, "monotonic positions", 0),
     (taking_back_an_acknowledgement, "monotonic positions", 0),
     (answering_before_the_sync, "durable before sent", 0),
     (saving_no_term, "durable before sent", 0),
     (forgetting_the_vote, "durable before sent", 0),
     (taking_a_rejection_for_an_acknowledgement, "true acknowledgements", 0),
-    (missing_a_change, "one configuration", 4),
-    (changing_while_a_change_is_under_way, "one change at a time", 0),
-    (changing_several_voters_at_once, "quorum overlap", 4),
+    (missing_a_change, "one configuration", 1),
+    (changing_while_a_change_is_under_way, "one change at a time", 5),
+    (changing_several_voters_at_once, "quorum overlap", 2),
     (letting_learners_campaign, "voters and learners", 7),
-    (reading_without_asking, "linearizable reads", 1),
-    (reading_before_the_first_commit, "linearizable reads", 49),
-    (believing_late_answers, "linearizable reads", 1),
-    (leasing_in_ticks, "linearizable reads", 1),
+    (reading_without_asking, "linearizable reads", 26),
+    (reading_before_the_first_commit, "linearizable reads", 26),
+    (believing_late_answers, "linearizable reads", 106),
+    (leasing_in_ticks, "linearizable reads", 167),
 ]
 """The bug, the invariant that it breaks, and the seed to begin with: where it last showed, which saves time."""
 
@@ -254,7 +255,7 @@ def test_a_planted_bug_is_found(plant: Plant, invariant: str, first: int, monkey
     """A storm breaks the invariant that is meant to notice it."""
     plant(monkeypatch)
     noticed = []
-    for seed in range(first, first + SEEDS):
+    for seed in itertools.islice(filter(runs_as_shipped, itertools.count(first)), SEEDS):
         try:
             Storm(seed).run(STEPS)
         except Exception as exc:  # some bugs are noticed by the core itself, in one storm or another
