@@ -8,8 +8,10 @@ from pathlib import Path
 
 import pytest
 from network import Peer
+from storms import STEPS, Storm, runs_as_shipped
 
 from replikv.errors import InternalError
+from replikv.raft import core
 from replikv.raft.core import Raft
 from replikv.raft.entries import NO_NODE
 from replikv.raft.roles import TRANSITIONS, Role
@@ -34,7 +36,7 @@ BECOME: dict[Role, Callable[[Raft, int], None]] = {
         (PRE_CANDIDATE, FOLLOWER, 0, NO_NODE),
         (PRE_CANDIDATE, PRE_CANDIDATE, 0, NO_NODE),
         (PRE_CANDIDATE, CANDIDATE, 1, NO_NODE),
-        (PRE_CANDIDATE, LEADER, 0, "1"),
+        (PRE_CANDIDATE, LEADER, None, None),
         (CANDIDATE, FOLLOWER, 0, NO_NODE),
         (CANDIDATE, PRE_CANDIDATE, 0, NO_NODE),
         (CANDIDATE, CANDIDATE, 1, NO_NODE),
@@ -42,14 +44,15 @@ BECOME: dict[Role, Callable[[Raft, int], None]] = {
         (LEADER, FOLLOWER, 1, NO_NODE),
         (LEADER, PRE_CANDIDATE, None, None),
         (LEADER, CANDIDATE, None, None),
-        (LEADER, LEADER, 0, "1"),
+        (LEADER, LEADER, None, None),
     ],
 )
 def test_only_valid_role_transitions_are_allowed(
     before: Role, after: Role, term: int | None, leader: str | None
 ) -> None:
     """A node in role ``before``, set by hand in term 0, becomes ``after``, or the step is refused as a bug."""
-    raft = Peer("1", "1").raft
+    pre_vote = (before, after) != (CANDIDATE, CANDIDATE)  # this transition occurs only without pre-vote
+    raft = Peer("1", "1", pre_vote=pre_vote).raft
     raft.role = before
 
     if term is None:
@@ -59,7 +62,7 @@ def test_only_valid_role_transitions_are_allowed(
     else:
         BECOME[after](raft, term)
         assert (after, term, leader) == (raft.role, raft.term, raft.leader)
-    assert (term is not None) == (after in TRANSITIONS[before])
+    assert (term is not None and pre_vote) == (after in TRANSITIONS[before])
 
 
 def test_the_term_never_goes_back() -> None:
@@ -79,10 +82,7 @@ MARKER = "<!-- The table is generated: REPLIKV_REWRITE=1 pytest tests/raft/test_
 def rendered() -> str:
     """The end of the page, rendered from the table of transitions."""
     rows = [
-        f"| {before} | {after} | {when} |"
-        for before, afters in TRANSITIONS.items()
-        for after, when in afters.items()
-        if "by hand" not in when
+        f"| {before} | {after} | {when} |" for before, afters in TRANSITIONS.items() for after, when in afters.items()
     ]
     return "\n".join([MARKER, "", "| From | To | When |", "|---|---|---|", *rows, ""])
 
@@ -94,6 +94,17 @@ def test_the_docs_show_the_table() -> None:
 
     _, marker, table = PAGE.read_text("utf-8").partition(MARKER)
     assert rendered() == marker + table
+
+
+def test_the_table_lists_exactly_the_transitions_that_occur(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Random runs with the shipped options make every transition in the table, and no other."""
+    seen: set[tuple[Role, Role]] = set()
+    monkeypatch.setattr(core, "check_transition", lambda before, after: seen.add((before, after)))
+
+    for seed in filter(runs_as_shipped, range(10)):
+        Storm(seed).run(STEPS)
+
+    assert {(before, after) for before, afters in TRANSITIONS.items() for after in afters} == seen
 
 
 def test_each_role_can_be_left_and_reached() -> None:
