@@ -105,7 +105,7 @@ def handle_request(raft: Raft, message: RequestVote) -> None:
     """Respond to a vote or pre-vote request.
 
     Membership is deliberately not checked. The candidate may already be a member in a newer configuration, and a
-    learner's vote counts if the candidate's configuration lists it as a voter (thesis 4.2.2).
+    learner's vote counts if the candidate's configuration lists it as a voter (thesis 4.1).
     """
     if message.last_index == 0:
         raft.awaits_log = False

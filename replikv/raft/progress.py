@@ -20,7 +20,7 @@ class ProgressState(enum.Enum):
     PROBE = "probe"
     """It is not known where the logs match. Send one message, then wait for its response or a heartbeat response."""
     REPLICATE = "replicate"
-    """The logs match. Pipeline messages without waiting for responses, up to the window size (thesis 10.2.1)."""
+    """The logs match. Pipeline messages without waiting for responses, up to the window size (thesis 10.2.2)."""
     SNAPSHOT = "snapshot"
     """A snapshot is being sent. Send no entries until the transfer completes or fails."""
 

@@ -1,8 +1,9 @@
-"""From one configuration to the next: etcd-io/raft's confchange/testdata, as sequences of commands.
+"""Computing the next configuration from a membership change (thesis 4.1, 4.3).
 
-v = add voter, l = add learner, r = remove, u = update. Each sequence begins with no members; a command that is refused
-changes nothing. Behind each configuration stand the progress of its members: next index, L for a learner; who is new is
-tried with the number of the step (upstream: the last index, which grows by one per command), who stays keeps his.
+The command sequences come from etcd-io/raft's confchange/testdata: v = add voter, l = add learner, r = remove, u =
+update. Each sequence starts with no members, and a refused command changes nothing. After each configuration comes the
+progress of its members: the next index, followed by L for a learner. A new member's next index is the step number (in
+etcd, the last index, which grows by one per command), and an existing member keeps its own.
 """
 
 from __future__ import annotations
@@ -130,7 +131,10 @@ def run(membership: Membership, command: str, changes: list[MemberChange]) -> Me
 
 @pytest.mark.parametrize("sequence", SEQUENCES.values(), ids=SEQUENCES)
 def test_a_sequence_of_changes_gives_the_expected_configurations(sequence: str) -> None:
-    """Each command gives the configuration and the progress behind the arrow, or is refused with that reason."""
+    """Safety: a simple change alters at most one voter, and a larger one needs a joint configuration (thesis 4.1, 4.3).
+
+    Each command yields the configuration and progress after the arrow, or is refused with the reason given there.
+    """
     membership = Membership()
     tracker = Tracker(membership, inflight_messages_max=8)
     for step, line in enumerate(sequence.strip().splitlines()):
@@ -172,7 +176,9 @@ def test_a_sequence_of_changes_gives_the_expected_configurations(sequence: str) 
     ],
 )
 def test_the_transition_selects_a_simple_or_joint_change(transition: Transition, words: str, expected: str) -> None:
-    """One voter changes at once, several through a joint configuration; a change may ask for one in any case."""
+    """Safety: one voter may change in a single step, but changing several requires joint consensus (thesis 4.1, 4.3). A
+    change can also request a joint configuration that it does not need.
+    """
     before = Membership.of_voters({"1": "", "2": "", "3": ""})
     change = MembershipChange(tuple(change_of(word) for word in words.split()), transition)
 
@@ -182,7 +188,7 @@ def test_the_transition_selects_a_simple_or_joint_change(transition: Transition,
 
 
 def test_an_empty_change_leaves_the_joint_configuration() -> None:
-    """The empty change is the one that leaves the joint configuration (etcd: LeaveJoint)."""
+    """An empty change is the equivalent of etcd's LeaveJoint. It is refused if the configuration is not joint."""
     joint = changer.enter_joint(Membership.of_voters({"1": ""}), [change_of("v2")], auto_leave=False)
 
     assert frozenset("12") == changer.apply_change(joint, MembershipChange(), 9).voters
@@ -193,8 +199,8 @@ def test_an_empty_change_leaves_the_joint_configuration() -> None:
 # -- records -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_record_lasts_as_long_as_its_member() -> None:
-    """An add sets what it tells; promotion, demotion and a joint configuration keep it; the removal drops it."""
+def test_a_member_record_is_kept_until_the_member_is_removed() -> None:
+    """Adding a member creates its record, which survives promotion and a joint configuration."""
     membership = Membership.of_voters({"1": "one"})
     add = MemberChange(ChangeKind.ADD_LEARNER, "2", address="two", incarnation="x", attributes={"zone": "b"})
     membership = changer.apply_change(membership, MembershipChange((add,)), 5)
@@ -212,8 +218,8 @@ def test_a_record_lasts_as_long_as_its_member() -> None:
     assert MemberRecord("") == again.members["2"]
 
 
-def test_a_repeated_incarnation_keeps_its_binding_index() -> None:
-    """A second binding would make an old claim newer than one that was bound in between."""
+def test_recording_the_same_incarnation_again_keeps_its_bound_index() -> None:
+    """A higher ``bound_index`` would make an old incarnation look newer than one that was recorded in between."""
     membership = Membership.of_voters({"1": "one"})
     told = MembershipChange((MemberChange(ChangeKind.UPDATE, "1", incarnation="x"),))
 
@@ -223,8 +229,7 @@ def test_a_repeated_incarnation_keeps_its_binding_index() -> None:
     assert 4 == membership.members["1"].bound_index
 
 
-def test_a_change_may_move_voters_and_records() -> None:
-    """One that does both takes the way of the voters, and leaves out neither."""
+def test_one_change_can_both_add_a_voter_and_update_a_record() -> None:
     change = MembershipChange(
         (MemberChange(ChangeKind.UPDATE, "1", address="elsewhere"), MemberChange(ChangeKind.ADD_VOTER, "2", "two"))
     )
@@ -234,8 +239,8 @@ def test_a_change_may_move_voters_and_records() -> None:
     assert (frozenset("12"), "elsewhere") == (after.voters, after.members["1"].address)
 
 
-def test_records_change_while_joint() -> None:
-    """An update moves no voter, and so is no second change of the configuration."""
+def test_a_record_can_be_updated_in_a_joint_configuration() -> None:
+    """An update does not alter the voters, so it does not count as a second configuration change."""
     joint = changer.enter_joint(Membership.of_voters({"1": "one"}), [change_of("v2")], auto_leave=True)
     update = MembershipChange((MemberChange(ChangeKind.UPDATE, "1", address="elsewhere"),))
 
@@ -244,8 +249,7 @@ def test_records_change_while_joint() -> None:
     assert ("elsewhere", joint.outgoing) == (after.members["1"].address, after.outgoing)
 
 
-def test_two_updates_of_one_member_add_up() -> None:
-    """The second does not undo the first."""
+def test_two_updates_of_the_same_member_are_merged() -> None:
     change = MembershipChange(
         (
             MemberChange(ChangeKind.UPDATE, "1", address="elsewhere"),
@@ -285,7 +289,10 @@ def majorities(membership: Membership) -> list[set[str]]:
 
 
 def test_majorities_of_consecutive_configurations_overlap() -> None:
-    """Whatever two changes are made to whatever configuration: majorities before and after meet (thesis 4.1, 4.3)."""
+    """Safety: every majority before a change intersects every majority after it (thesis 4.1, 4.3).
+
+    The test tries every pair of member changes on every non-joint configuration of up to four nodes.
+    """
     words = [kind + str(number) for kind in "vlr" for number in range(4)]
     steps = 0
     for before in configurations():

@@ -1,6 +1,7 @@
-"""A leader that hears no majority steps down, and who hears a leader does not vote against it (thesis 4.2.3, 6.2).
+"""CheckQuorum and leader stickiness (thesis 6.2, 4.2.3).
 
-etcd-io/raft's raft_test, the stories of CheckQuorum. Network of a, b, c there is 1, 2, 3 here.
+A leader that does not hear from a majority steps down, and a node that has recently heard from a leader ignores vote
+requests. The cases come from etcd-io/raft's raft_test, whose nodes a, b and c are 1, 2 and 3 here.
 """
 
 from __future__ import annotations
@@ -37,8 +38,10 @@ def three_that_check(**config: Any) -> Network:
     return network
 
 
-def test_a_leader_with_a_quorum_leads_on() -> None:
-    """Somebody else is heard of in each election timeout, the first one too (TestLeaderStepdownWhenQuorumActive)."""
+def test_a_leader_that_hears_from_a_quorum_stays_leader() -> None:
+    """Liveness: a leader passes the quorum check, including its first one, if a majority has responded within the
+    election timeout (thesis 6.2; TestLeaderStepdownWhenQuorumActive).
+    """
     peer = Peer(election_ticks=5)
     peer.lead(acknowledged=False)
 
@@ -49,8 +52,8 @@ def test_a_leader_with_a_quorum_leads_on() -> None:
     assert LEADER is peer.raft.role
 
 
-def test_a_leader_counts_itself_though_its_disk_is_slow() -> None:
-    """It hears itself from its election on, and not only when its own write is durable."""
+def test_a_leader_with_a_slow_disk_counts_itself_in_the_quorum_check() -> None:
+    """Liveness: a leader counts as active from the moment it is elected, even before its first write is durable."""
     peer = Peer(election_ticks=5)
     peer.become_candidate()
     peer.lazy = True
@@ -64,7 +67,9 @@ def test_a_leader_counts_itself_though_its_disk_is_slow() -> None:
 
 
 def test_a_leader_without_a_quorum_steps_down() -> None:
-    """Nobody was heard of in an election timeout (TestLeaderStepdownWhenQuorumLost)."""
+    """Liveness: a leader steps down if it does not hear from a majority for an election timeout (thesis 6.2;
+    TestLeaderStepdownWhenQuorumLost).
+    """
     peer = Peer(election_ticks=5)
     peer.lead(acknowledged=False)
 
@@ -74,7 +79,7 @@ def test_a_leader_without_a_quorum_steps_down() -> None:
 
 
 def test_a_learner_does_not_count_towards_the_quorum() -> None:
-    """That a learner answers keeps nobody in office."""
+    """Liveness: a leader steps down if only a learner responds to it (thesis 4.2.1, 6.2)."""
     membership = dataclasses.replace(voters(*"123"), learners=frozenset("4"))
     peer = Peer("1", membership, election_ticks=5)
     peer.lead(acknowledged=False)
@@ -86,8 +91,8 @@ def test_a_learner_does_not_count_towards_the_quorum() -> None:
     assert FOLLOWER is peer.raft.role
 
 
-def test_both_halves_of_a_joint_configuration_are_needed() -> None:
-    """A leader that hears a majority of one half only steps down (thesis 4.3)."""
+def test_the_quorum_check_needs_both_halves_of_a_joint_configuration() -> None:
+    """Liveness: a leader steps down if it hears from a majority of the new voters only (thesis 4.3, 6.2)."""
     membership = dataclasses.replace(voters(*"123"), outgoing=frozenset("145"))
     peer = Peer("1", membership, election_ticks=5)
     peer.lead(acknowledged=False)
@@ -101,8 +106,10 @@ def test_both_halves_of_a_joint_configuration_are_needed() -> None:
 
 
 @pytest.mark.parametrize(("pre_vote", "ignored_as"), [(False, CANDIDATE), (True, PRE_CANDIDATE)])
-def test_a_leader_is_superseded_when_it_is_silent(pre_vote: bool, ignored_as: Role) -> None:
-    """Who heard from it within an election timeout refuses, later grants (TestLeaderSupersedingWithCheckQuorum)."""
+def test_a_leader_is_replaced_only_after_an_election_timeout_of_silence(pre_vote: bool, ignored_as: Role) -> None:
+    """Liveness: a follower ignores vote requests until an election timeout has passed since it heard from the leader,
+    and then grants them (thesis 4.2.3; TestLeaderSupersedingWithCheckQuorum).
+    """
     network = three_that_check(pre_vote=pre_vote)
     network["2"].tick(ELECTION_TICKS)
     network.campaign("1")
@@ -118,7 +125,9 @@ def test_a_leader_is_superseded_when_it_is_silent(pre_vote: bool, ignored_as: Ro
 
 
 def test_stickiness_does_not_apply_before_the_first_leader() -> None:
-    """A node that has just started knows no leader to stick to (TestLeaderElectionWithCheckQuorum)."""
+    """Liveness: leader stickiness delays neither the first election nor one held after the leader has been silent for
+    an election timeout (thesis 4.2.3; TestLeaderElectionWithCheckQuorum).
+    """
     network = three_that_check()
     network["3"].raft.randomized_election_ticks = ELECTION_TICKS + 2
     network.campaign("1")
@@ -135,8 +144,10 @@ def test_stickiness_does_not_apply_before_the_first_leader() -> None:
     assert [FOLLOWER, FOLLOWER, LEADER] == network.roles()
 
 
-def test_a_stuck_candidate_frees_itself() -> None:
-    """It tells the leader its newer term, and may be elected then (TestFreeStuckCandidateWithCheckQuorum)."""
+def test_a_candidate_blocked_by_stickiness_makes_the_stale_leader_step_down() -> None:
+    """Liveness: a candidate whose vote requests are ignored replies to a stale heartbeat with its higher term. The
+    leader steps down, and the candidate can then be elected (paper 5.1; TestFreeStuckCandidateWithCheckQuorum).
+    """
     network = three_that_check(pre_vote=False)  # a pre-candidate would stay in its term
     network["2"].tick(ELECTION_TICKS)
     network.campaign("1")
@@ -154,7 +165,9 @@ def test_a_stuck_candidate_frees_itself() -> None:
 
 
 def test_a_non_voter_never_campaigns() -> None:
-    """A node that is not in its own configuration never campaigns (TestNonPromotableVoterWithCheckQuorum)."""
+    """A node that is not in its own configuration does not campaign, but still follows a leader
+    (TestNonPromotableVoterWithCheckQuorum).
+    """
     # Upstream takes the node out of its own configuration by hand.
     peers = {"1": Peer("1", "12"), "2": Peer("2", "1")}
     network = Network(peers, checked=False)
@@ -167,8 +180,10 @@ def test_a_non_voter_never_campaigns() -> None:
     assert "1" == network["2"].raft.leader
 
 
-def test_a_disruptive_follower_unseats_the_leader() -> None:
-    """Without pre-vote, who times out beside a working leader costs a term, and no more (TestDisruptiveFollower)."""
+def test_without_pre_vote_a_follower_that_times_out_deposes_the_leader() -> None:
+    """The follower's higher term reaches the leader in a heartbeat reply (TestDisruptiveFollower). This is the
+    disruption that pre-vote prevents (thesis 9.6).
+    """
     network = three_that_check(term=1, pre_vote=False)  # pre-vote prevents the disruption
     network.campaign("1")
     assert [(LEADER, 2), (FOLLOWER, 2), (FOLLOWER, 2)] == network.states()
@@ -183,8 +198,10 @@ def test_a_disruptive_follower_unseats_the_leader() -> None:
     assert [(FOLLOWER, 3), (FOLLOWER, 2), (CANDIDATE, 3)] == network.states()
 
 
-def test_a_new_member_has_an_election_timeout_to_answer() -> None:
-    """A leader of one that adds a second does not step down before that could be heard of (TestAddNodeCheckQuorum)."""
+def test_a_new_voter_counts_as_active_until_the_next_quorum_check() -> None:
+    """Liveness: a sole voter that adds a second one does not step down before the new voter has had time to respond
+    (TestAddNodeCheckQuorum).
+    """
     peer = Peer("1", "1")
     peer.lead()
     peer.tick(ELECTION_TICKS - 1)
@@ -209,8 +226,12 @@ def test_a_new_member_has_an_election_timeout_to_answer() -> None:
         pytest.param(0, True, True, id="the leader itself wants it"),
     ],
 )
-def test_votes_are_refused_while_a_leader_is_heard(pre_vote: bool, elapsed: int, transfer: bool, heard: bool) -> None:
-    """Who heard from a leader within an election timeout passes over votes of a newer term: no answer, no new term."""
+def test_a_follower_ignores_vote_requests_soon_after_hearing_from_the_leader(
+    pre_vote: bool, elapsed: int, transfer: bool, heard: bool
+) -> None:
+    """Liveness: for an election timeout after hearing from the leader, a follower neither answers a vote request nor
+    adopts its term, unless the request is part of a leadership transfer (thesis 4.2.3).
+    """
     peer = Peer(term=1)
     peer.step(Heartbeat(to="1", sender="2", term=1))
     peer.raft.election_elapsed = elapsed
@@ -224,7 +245,7 @@ def test_votes_are_refused_while_a_leader_is_heard(pre_vote: bool, elapsed: int,
 
 
 def test_a_leader_ignores_vote_requests_under_stickiness() -> None:
-    """A leader with a quorum passes over a candidate that has missed it."""
+    """Liveness: a vote request with a higher term does not depose a leader that has a quorum (thesis 4.2.3)."""
     peer = Peer()
     peer.lead()
 
@@ -245,7 +266,9 @@ def test_a_leader_ignores_vote_requests_under_stickiness() -> None:
     "config", [{}, {"pre_vote": False}, {"check_quorum": False}], ids=["shipped", "check-quorum", "pre-vote"]
 )
 def test_a_stale_leader_learns_the_newer_term(message: Message, config: dict[str, Any]) -> None:
-    """It cannot win back by itself who is in a newer term, so it has to step down."""
+    """Liveness: a node replies to a stale leader with its own term, so that the leader steps down (paper 5.1).
+    Otherwise, that node could never follow the leader again.
+    """
     peer = Peer(term=3, **config)
 
     assert [AppendEntriesResponse(to="2", sender="1", term=3)] == peer.step(message)
@@ -256,10 +279,10 @@ def test_a_stale_leader_learns_the_newer_term(message: Message, config: dict[str
     assert (FOLLOWER, 3) == leader.state
 
 
-def test_a_bridge_does_not_keep_a_quorum_apart() -> None:
-    """3 does not hear the leader, all others do: it does not unseat a leader that works (openraft#2080).
+def test_a_bridge_partition_neither_deposes_the_leader_nor_blocks_the_next_election() -> None:
+    """Liveness: a node that can reach everyone but the leader does not disrupt it (thesis 4.2.3, 9.6; openraft#2080).
 
-    When the old leader falls silent, another is elected within a few election timeouts.
+    When the leader is then isolated, another one is elected within a few election timeouts.
     """
     network = net({}, {}, {}, {}, {})
     network.campaign("1")
@@ -280,8 +303,10 @@ def test_a_bridge_does_not_keep_a_quorum_apart() -> None:
     assert 1 == sum(peer.raft.role is LEADER for peer in network)
 
 
-def test_the_quorum_is_checked_with_answers_of_any_kind() -> None:
-    """Acknowledgements and rejections show that somebody is there, as answers to heartbeats do."""
+def test_append_responses_count_towards_the_quorum_check() -> None:
+    """Liveness: an acknowledgement shows that a follower is reachable, just as a heartbeat response does
+    (thesis 6.2).
+    """
     peer = Peer(election_ticks=5)
     peer.lead()
 

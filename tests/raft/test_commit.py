@@ -1,4 +1,4 @@
-"""What a leader may commit: etcd-io/raft's raft_test (paper 5.3, 5.4.2; thesis 4.3)."""
+"""When entries are committed (paper 5.3, 5.4.2; thesis 4.3). Most cases come from etcd-io/raft's raft_test."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def committed(network: Network) -> list[int]:
 
 
 def test_a_single_node_commits_alone() -> None:
-    """Its own disk is a majority (TestSingleNodeCommit)."""
+    """Liveness: in a single-node cluster, the leader's own disk is a majority (paper 5.3; TestSingleNodeCommit)."""
     network = net(FRESH)
     network.campaign("1")
 
@@ -40,7 +40,9 @@ def restarted_alone(members: Membership | str, log: list[Entry], commit: int = 0
 
 
 def test_the_only_voter_needs_no_election_to_commit_its_log() -> None:
-    """Entries of older terms, too: whoever leads next has its vote, or is this node. Nothing is written for it."""
+    """Optimization: a restarted sole voter commits its log, including entries from older terms, without writing to
+    disk. This is safe because the next leader either is this node or needs its vote.
+    """
     peer = restarted_alone("1", terms(1, 1, 2))
     assert (Role.FOLLOWER, 3) == (peer.raft.role, peer.raft.log.applied)
     assert HardState(2, "", 0) == peer.storage.hard_state
@@ -50,7 +52,9 @@ def test_the_only_voter_needs_no_election_to_commit_its_log() -> None:
 
 
 def test_one_of_several_voters_commits_nothing_alone() -> None:
-    """Nor does a learner, or one that is on its way to being the only voter."""
+    """Safety: only a sole voter may commit without an election. A learner may not, nor may a node that is the only new
+    voter of a joint configuration.
+    """
     joint = Membership(voters=frozenset("1"), outgoing=frozenset("123"), members=voters(*"123").members)
     learner = Membership(voters=frozenset("2"), learners=frozenset("1"), members=voters(*"12").members)
     for members in ("12", "123", joint, learner):
@@ -58,7 +62,7 @@ def test_one_of_several_voters_commits_nothing_alone() -> None:
 
 
 def test_the_only_voter_commits_alone_only_until_voters_are_added() -> None:
-    """The change itself was its own to commit; what follows needs the others."""
+    """Safety: a sole voter may commit the entry that adds a voter, but later entries need the new majority."""
     add = MembershipChange((MemberChange(ChangeKind.ADD_VOTER, "2"),))
     log = [Entry(1, 1), Entry(2, 1, add.encode(), EntryKind.MEMBERSHIP), Entry(3, 1, b"after")]
     peer = restarted_alone("1", log)
@@ -80,8 +84,10 @@ def left_with_two_of_five() -> Network:
     return network
 
 
-def test_entries_of_an_older_term_wait_for_one_of_the_own() -> None:
-    """Though a majority may have them by then (5.4.2; TestCannotCommitWithoutNewTermEntry)."""
+def test_older_entries_stay_uncommitted_until_an_entry_of_the_current_term_commits() -> None:
+    """Safety: a new leader commits entries from earlier terms only by committing an entry from its own term (paper
+    5.4.2; TestCannotCommitWithoutNewTermEntry).
+    """
     network = left_with_two_of_five()
     network.ignore(AppendEntries)
     network.campaign("2")
@@ -94,8 +100,10 @@ def test_entries_of_an_older_term_wait_for_one_of_the_own() -> None:
     assert [5] * 5 == committed(network)
 
 
-def test_the_first_entry_of_a_leader_commits_those_before_it() -> None:
-    """Nobody needs to propose for it (TestCommitWithoutNewTermEntry)."""
+def test_the_no_op_of_a_new_leader_commits_the_entries_before_it() -> None:
+    """Liveness: a new leader commits entries from earlier terms without waiting for a proposal (paper 5.4.2, 8;
+    TestCommitWithoutNewTermEntry).
+    """
     network = left_with_two_of_five()
 
     network.campaign("2")
@@ -125,8 +133,10 @@ def test_the_first_entry_of_a_leader_commits_those_before_it() -> None:
         ([2, 1, 2, 2], terms(1, 1), 2, 0),
     ],
 )
-def test_an_entry_on_a_majority_is_committed(matches: list[int], log: list[Entry], term: int, expected: int) -> None:
-    """If it is of the leader's own term (TestCommit)."""
+def test_an_entry_is_committed_if_it_is_on_a_majority_and_from_the_current_term(
+    matches: list[int], log: list[Entry], term: int, expected: int
+) -> None:
+    """Safety: a leader counts replicas only for entries from its own term (paper 5.3, 5.4.2; TestCommit)."""
     raft = Peer("1", "1234"[: len(matches)], log=log, term=term).raft
     for progress, match in zip(raft.tracker.progress.values(), matches, strict=True):
         progress.match, progress.next = match, match + 1
@@ -140,10 +150,12 @@ def test_an_entry_on_a_majority_is_committed(matches: list[int], log: list[Entry
     ("incoming", "outgoing", "expected"),
     [((3, 3, 1), (3, 1, 1), 1), ((3, 1, 1), (3, 3, 3), 1), ((3, 3, 1), (3, 2, 2), 2), ((3, 3, 3), (3, 3, 1), 3)],
 )
-def test_both_halves_of_a_joint_configuration_commit(
+def test_a_commit_in_a_joint_configuration_needs_both_majorities(
     incoming: tuple[int, ...], outgoing: tuple[int, ...], expected: int
 ) -> None:
-    """The smaller of what their majorities have (thesis 4.3)."""
+    """Safety: the commit index is the lower of the indexes that the old and new majorities have reached
+    (thesis 4.3).
+    """
     members = Membership(voters=frozenset("123"), outgoing=frozenset("145"))
     raft = Peer("1", members, log=terms(1, 1, 1), term=1).raft
     for node_id, match in [*zip("123", incoming, strict=True), *zip("145", outgoing, strict=True)]:

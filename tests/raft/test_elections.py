@@ -1,4 +1,4 @@
-"""Who becomes leader: etcd-io/raft's raft_test, the tables of elections."""
+"""Leader election (paper 5.2, 5.4.1; thesis 9.6). Most cases come from etcd-io/raft's raft_test."""
 
 from __future__ import annotations
 
@@ -66,7 +66,9 @@ def open_to_candidates(role: Role) -> Peer:
 def test_a_majority_elects_a_leader(
     peers: list[dict[str, Any] | None], plain: tuple[Role, int], with_pre_vote: tuple[Role, int]
 ) -> None:
-    """A majority elects, a minority leaves it open, longer logs refuse (TestLeaderElection, ...PreVote)."""
+    """Safety: a candidate wins only with votes from a majority, and nodes with more up-to-date logs reject it (paper
+    5.2, 5.4.1; TestLeaderElection, TestLeaderElectionPreVote).
+    """
     for pre_vote, expected in ((False, plain), (True, with_pre_vote)):
         network = net(*peers, pre_vote=pre_vote)
 
@@ -77,7 +79,9 @@ def test_a_majority_elects_a_leader(
 
 @WITH_AND_WITHOUT_PRE_VOTE
 def test_each_node_can_be_elected_in_turn(pre_vote: bool) -> None:
-    """Each node can be elected from a working leader's cluster (TestLeaderCycle, TestLeaderCyclePreVote)."""
+    """Liveness: any node with an up-to-date log can win an election and replace the previous leader (paper 5.2;
+    TestLeaderCycle, TestLeaderCyclePreVote).
+    """
     network = three(pre_vote=pre_vote)
 
     for campaigner in "123":
@@ -87,10 +91,11 @@ def test_each_node_can_be_elected_in_turn(pre_vote: bool) -> None:
 
 
 @WITH_AND_WITHOUT_PRE_VOTE
-def test_a_leader_overwrites_newer_logs(pre_vote: bool) -> None:
-    """An uncommitted entry of a newer term gives way to a leader without it (TestLeaderElectionOverwriteNewerLogs).
+def test_a_leader_overwrites_an_uncommitted_entry_with_a_higher_term(pre_vote: bool) -> None:
+    """Safety: a leader forces the followers' logs to match its own, even if a conflicting entry has a higher term
+    (paper 5.3; TestLeaderElectionOverwriteNewerLogs).
 
-    3 was elected by 4 and 5 in term 2, and its entry is on its own disk alone.
+    Node 3 was elected by nodes 4 and 5 in term 2, and its entry is only on its own disk.
     """
     network = net(
         {"log": terms(1), "term": 1},
@@ -127,9 +132,11 @@ def test_a_leader_overwrites_newer_logs(pre_vote: bool) -> None:
 def test_a_vote_is_refused_for_an_older_log_or_a_second_candidate(
     role: Role, index: int, term: int, voted: str, refused: bool, pre_vote: bool
 ) -> None:
-    """Own log L[2,2]: refused with an older log, or when the vote is given (TestRecvMsgVote, TestRecvMsgPreVote).
+    """Safety: a node rejects a candidate if its own log is more up-to-date, or if it has voted for another node (paper
+    5.2, 5.4.1; TestRecvMsgVote, TestRecvMsgPreVote).
 
-    The asker's log ends in (index, term); both are in the later one of their terms.
+    The voter's log has the terms [2, 2], and the candidate's log ends at (index, term). Both nodes are in the higher of
+    their last terms.
     """
     now = max(2, term)
     peer = Peer(log=terms(2, 2), term=now, vote=voted)
@@ -142,7 +149,9 @@ def test_a_vote_is_refused_for_an_older_log_or_a_second_candidate(
 
 @pytest.mark.parametrize("role", Role)
 def test_any_role_grants_a_vote_in_a_newer_term(role: Role) -> None:
-    """A candidate of a newer term with a newer log gets everybody's vote (TestVoteFromAnyState)."""
+    """Liveness: a node in any role becomes a follower and votes for a candidate with a higher term and an up-to-date
+    log (paper 5.1, 5.2; TestVoteFromAnyState), unless leader stickiness applies (thesis 4.2.3).
+    """
     peer = open_to_candidates(role)
 
     sent = peer.step(RequestVote(to="1", sender="2", term=2, last_term=2, last_index=42))
@@ -153,7 +162,9 @@ def test_any_role_grants_a_vote_in_a_newer_term(role: Role) -> None:
 
 @pytest.mark.parametrize("role", Role)
 def test_any_role_grants_a_pre_vote(role: Role) -> None:
-    """A pre-vote binds nobody: it is granted by everybody, and changes nothing (TestPreVoteFromAnyState)."""
+    """Liveness: a pre-vote is not binding, so granting one leaves the node's role, term, vote and leader unchanged
+    (thesis 9.6; TestPreVoteFromAnyState). Leader stickiness does not apply here.
+    """
     peer = open_to_candidates(role)
     before = (*peer.state, peer.raft.vote, peer.raft.leader)
 
@@ -163,8 +174,10 @@ def test_any_role_grants_a_pre_vote(role: Role) -> None:
     assert before == (*peer.state, peer.raft.vote, peer.raft.leader)
 
 
-def test_a_losing_candidate_unseats_the_leader() -> None:
-    """A candidate with the shorter log loses, but its newer term unseats the leader (TestDuelingCandidates)."""
+def test_without_pre_vote_a_losing_candidate_deposes_the_leader() -> None:
+    """Safety: a candidate with a shorter log loses the election (paper 5.4.1), but its higher term still makes the
+    leader step down (paper 5.1; TestDuelingCandidates).
+    """
     network = three(pre_vote=False, check_quorum=False)  # either option protects the leader from the vote request
     network.cut("1", "3")
     network.campaign("1")
@@ -183,7 +196,9 @@ def test_a_losing_candidate_unseats_the_leader() -> None:
     ("check_quorum", "loser"), [(False, FOLLOWER), (True, PRE_CANDIDATE)], ids=["rejected", "ignored"]
 )
 def test_a_losing_pre_candidate_does_not_unseat_the_leader(check_quorum: bool, loser: Role) -> None:
-    """With pre-vote the same candidate disturbs nobody (TestDuelingPreCandidates, etcd#9333)."""
+    """Liveness: a node that loses the pre-vote does not increment its term, so it does not disrupt the leader (thesis
+    9.6; TestDuelingPreCandidates, etcd#9333).
+    """
     network = three(check_quorum=check_quorum)
     network.cut("1", "3")
     network.campaign("1")
@@ -198,8 +213,10 @@ def test_a_losing_pre_candidate_does_not_unseat_the_leader(check_quorum: bool, l
     ]
 
 
-def test_a_candidate_concedes() -> None:
-    """A candidate that was cut off follows the leader of its own term (TestCandidateConcede)."""
+def test_a_partitioned_candidate_follows_the_winner_and_catches_up() -> None:
+    """Liveness: a candidate becomes a follower when it hears from the leader of its term (paper 5.2;
+    TestCandidateConcede).
+    """
     network = three()
     network.isolate("1")
     network["1"].become_candidate()
@@ -217,7 +234,9 @@ def test_a_candidate_concedes() -> None:
 
 @WITH_AND_WITHOUT_PRE_VOTE
 def test_a_single_node_elects_itself(pre_vote: bool) -> None:
-    """One voter is a majority of one, by the same steps (TestSingleNodeCandidate, TestSingleNodePreCandidate)."""
+    """Liveness: a sole voter's own vote is a majority (paper 5.2; TestSingleNodeCandidate,
+    TestSingleNodePreCandidate).
+    """
     network = net(FRESH, pre_vote=pre_vote)
 
     network.campaign("1")
@@ -226,7 +245,7 @@ def test_a_single_node_elects_itself(pre_vote: bool) -> None:
 
 
 def test_a_single_node_leads_only_when_its_vote_is_durable() -> None:
-    """Not even alone is a vote counted before its sync (etcd#14370)."""
+    """Safety: a vote counts only once it is on disk, even in a single-node cluster (paper, figure 2; etcd#14370)."""
     peer = Peer("1", "1")
     peer.lazy = True
     peer.node.campaign()
@@ -241,7 +260,9 @@ def test_a_single_node_leads_only_when_its_vote_is_durable() -> None:
 
 @WITH_AND_WITHOUT_PRE_VOTE
 def test_a_leader_does_not_campaign(pre_vote: bool) -> None:
-    """Who leads already has nothing to win (TestCampaignWhileLeader, TestPreCampaignWhileLeader)."""
+    """A request to campaign leaves its role and term unchanged (TestCampaignWhileLeader,
+    TestPreCampaignWhileLeader).
+    """
     network = net(FRESH, pre_vote=pre_vote)
     network.campaign("1")
 
@@ -252,10 +273,10 @@ def test_a_leader_does_not_campaign(pre_vote: bool) -> None:
 
 @pytest.mark.parametrize("kind", [Heartbeat, AppendEntries])
 def test_a_candidate_follows_the_leader_of_its_term(kind: type[Message]) -> None:
-    """It was cut off, and stands in the very term that the others have reached without it.
+    """Liveness: a heartbeat or append from the leader of a candidate's term ends the campaign (paper 5.2;
+    TestCandidateResetTermMsgApp, TestCandidateResetTermMsgHeartbeat).
 
-    Whatever the leader sends shows that the election of that term is over (TestCandidateResetTermMsgApp,
-    TestCandidateResetTermMsgHeartbeat).
+    The candidate is partitioned, and campaigns until it is in the same term that the others reached without it.
     """
     network = three()
     network.campaign("1")
@@ -276,7 +297,9 @@ def test_a_candidate_follows_the_leader_of_its_term(kind: type[Message]) -> None
 
 @WITH_AND_WITHOUT_PRE_VOTE
 def test_a_self_vote_after_a_lost_election_is_ignored(pre_vote: bool) -> None:
-    """Another leader was heard of while it was on its way to the disk (TestCandidateSelfVoteAfterLostElection...)."""
+    """Safety: a node's own vote is not counted if the node heard from a leader while the vote was being written
+    (TestCandidateSelfVoteAfterLostElection and its pre-vote variant).
+    """
     peer = Peer(pre_vote=pre_vote)
     peer.lazy = True
     peer.node.campaign()
@@ -291,9 +314,8 @@ def test_a_self_vote_after_a_lost_election_is_ignored(pre_vote: bool) -> None:
 
 
 def test_a_late_self_pre_vote_is_ignored() -> None:
-    """The others are enough; it says nothing in the election that follows.
-
-    (TestCandidateDeliversPreCandidateSelfVoteAfterBecomingCandidate.)
+    """Safety: if the other nodes decide the pre-vote first, the node's own pre-vote does not count as a vote in the
+    election that follows (TestCandidateDeliversPreCandidateSelfVoteAfterBecomingCandidate).
     """
     peer = Peer()
     peer.lazy = True
@@ -313,7 +335,9 @@ def test_a_late_self_pre_vote_is_ignored() -> None:
 
 
 def test_a_self_acknowledgement_of_an_old_term_is_ignored() -> None:
-    """The write of the old leader's entries ends when it follows another (TestLeaderMsgAppSelfAckAfterTermChange)."""
+    """Safety: a write that completes after the leader was deposed commits nothing
+    (TestLeaderMsgAppSelfAckAfterTermChange).
+    """
     peer = in_role(LEADER)
     peer.lazy = True
     peer.node.propose(b"some data")
@@ -328,7 +352,7 @@ def test_a_self_acknowledgement_of_an_old_term_is_ignored() -> None:
 
 
 def test_a_stale_vote_is_not_counted() -> None:
-    """A grant of an older term elects nobody in the next (little-raft#44)."""
+    """Safety: a candidate counts only votes from its current term (paper 5.2; little-raft#44)."""
     peer = Peer()
     peer.become_candidate()
     peer.become_candidate()
@@ -341,7 +365,9 @@ def test_a_stale_vote_is_not_counted() -> None:
 
 
 def test_a_late_pre_vote_is_not_counted_as_a_vote() -> None:
-    """A grant of the pre-vote carries the term of the election that follows it, and has no say in that."""
+    """Safety: a granted pre-vote carries the term of the election that follows, but is not a vote in it
+    (thesis 9.6).
+    """
     peer = Peer("1", "12345")
     peer.node.campaign()
     peer.take()
@@ -355,7 +381,9 @@ def test_a_late_pre_vote_is_not_counted_as_a_vote() -> None:
 
 
 def test_a_late_pre_vote_refusal_does_not_count_against_the_vote() -> None:
-    """Whoever would not have been for it, as it heard a leader then, may be for it now."""
+    """Liveness: a node that rejected the pre-vote, for example because it still had a leader, may yet grant
+    the vote.
+    """
     peer = Peer()
     peer.node.campaign()
     peer.take()
@@ -370,7 +398,9 @@ def test_a_late_pre_vote_refusal_does_not_count_against_the_vote() -> None:
 
 
 def test_a_late_vote_is_not_counted_as_a_pre_vote() -> None:
-    """It was given for an election that is over: nobody has said that he would elect this node in the next one."""
+    """Liveness: a vote from an earlier election does not show that the node would win the next one, so it does not let
+    a pre-candidate increment its term (thesis 9.6).
+    """
     peer = Peer("1", "12345")
     peer.raft.become_candidate()
     peer.take()
@@ -393,8 +423,10 @@ def test_a_late_vote_is_not_counted_as_a_pre_vote() -> None:
     ],
     ids=["a vote", "an append", "a heartbeat"],
 )
-def test_the_election_timer_restarts(message: Message) -> None:
-    """Whoever gives a vote, or hears of the leader, waits a whole timeout again (5.2)."""
+def test_granting_a_vote_or_hearing_from_the_leader_resets_the_election_timer(message: Message) -> None:
+    """Liveness: a follower does not campaign while it hears from a current leader or grants votes (paper 5.2, figure
+    2).
+    """
     peer = Peer(term=1, election_ticks=10)
     peer.tick(9)
 
@@ -412,8 +444,10 @@ def test_the_election_timer_restarts(message: Message) -> None:
     ],
     ids=["a pre-vote", "an append of an older term", "a heartbeat of an older term"],
 )
-def test_the_election_timer_runs_on(message: Message) -> None:
-    """Neither who only asks nor who leads no more keeps others from campaigning (5.2; openraft#2080)."""
+def test_a_pre_vote_or_a_stale_leader_does_not_reset_the_election_timer(message: Message) -> None:
+    """Liveness: neither a pre-candidate nor a deposed leader stops other nodes from campaigning (paper 5.2; thesis 9.6;
+    openraft#2080).
+    """
     peer = Peer(term=2, election_ticks=10)
     peer.tick(9)
 
@@ -424,7 +458,7 @@ def test_the_election_timer_runs_on(message: Message) -> None:
 
 @pytest.mark.parametrize("pre_vote", [False, True])
 def test_a_node_with_a_leader_grants_no_vote_in_that_term(pre_vote: bool) -> None:
-    """That it has not voted for that one makes no difference, nor that it is only asked whether it would (etcd)."""
+    """As in etcd, the node rejects both votes and pre-votes for that term, even if it has not voted in it."""
     peer = Peer(term=2)
     peer.step(Heartbeat(to="1", sender="2", term=2))
 
@@ -435,7 +469,9 @@ def test_a_node_with_a_leader_grants_no_vote_in_that_term(pre_vote: bool) -> Non
 
 
 def test_refusing_a_vote_does_not_reset_the_election_timer() -> None:
-    """A candidate that cannot win must not hold up one that can (5.2: only granting a vote resets the timer)."""
+    """Liveness: only granting a vote resets the timer, so a candidate that cannot win does not delay one that can
+    (paper 5.2, figure 2).
+    """
     peer = Peer(log=terms(1, 1), term=1, vote="3")
     peer.raft.election_elapsed = 9
 
@@ -444,8 +480,10 @@ def test_refusing_a_vote_does_not_reset_the_election_timer() -> None:
     assert 9 == peer.raft.election_elapsed
 
 
-def test_a_vote_stands_when_the_candidate_steps_down() -> None:
-    """A candidate that follows another in the same term has voted in it already (akka-raft#56)."""
+def test_a_candidate_that_steps_down_keeps_its_vote_for_the_term() -> None:
+    """Safety: a node votes at most once per term, and a former candidate has voted for itself (paper 5.2;
+    akka-raft#56).
+    """
     peer = Peer()
     peer.become_candidate()
     peer.step(AppendEntries(to="1", sender="2", term=1))
@@ -461,7 +499,9 @@ def test_a_vote_stands_when_the_candidate_steps_down() -> None:
     [(5, 0.0, True), (10, 0.1, False), (13, 0.4, False), (15, 0.6, False), (18, 0.9, False), (20, 1.0, True)],
 )
 def test_the_election_timeout_is_drawn_uniformly(elapsed: int, probability: float, exactly: bool) -> None:
-    """The timeout is drawn evenly from [ET, 2 ET - 1] (TestPastElectionTimeout)."""
+    """Liveness: randomized timeouts make split votes rare (paper 5.2; TestPastElectionTimeout). The range is
+    [election_ticks, 2 * election_ticks - 1].
+    """
     peer = Peer("1", "1", election_ticks=10)
     draws = 4_000
     past = 0
@@ -475,7 +515,9 @@ def test_the_election_timeout_is_drawn_uniformly(elapsed: int, probability: floa
 
 @pytest.mark.parametrize("role", Role)
 def test_every_role_steps_down_for_a_newer_term(role: Role) -> None:
-    """By a vote request without knowing the leader yet, by an append with it (TestAllServerStepdown)."""
+    """Safety: a node that sees a higher term adopts it and becomes a follower (paper 5.1; TestAllServerStepdown). A
+    vote request, if leader stickiness lets it through, leaves the leader unknown, whereas an append identifies it.
+    """
     last_index = 1 if role is LEADER else 0
     peer = open_to_candidates(role)
     peer.step(RequestVote(to="1", sender="2", term=3, last_term=3))
@@ -492,7 +534,7 @@ def test_every_role_steps_down_for_a_newer_term(role: Role) -> None:
     ("node_id", "voters", "promotable"), [("1", "1", True), ("1", "123", True), ("1", "", False), ("1", "23", False)]
 )
 def test_only_members_campaign(node_id: str, voters: str, promotable: bool) -> None:
-    """Who is no member never campaigns (TestPromotable)."""
+    """A node that is not in its own configuration stays a follower after the election timeout (TestPromotable)."""
     peer = Peer(node_id, voters)
     assert promotable == elections.promotable(peer.raft)
 

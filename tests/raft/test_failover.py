@@ -1,4 +1,6 @@
-"""An election without the timeout, after a report that the process of the leader has ended."""
+"""Fast failover: an optimization that elects a new leader without waiting for the election timeout, after a report that
+the leader's process has exited (see replikv/raft/failover.py).
+"""
 
 import itertools
 
@@ -29,8 +31,10 @@ def successors(network):
 
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("order", ["23", "32", *map("".join, itertools.permutations("2345"))])
-def test_the_first_voter_is_elected_without_a_tick(order):
-    """In whichever order the voters get their reports."""
+def test_the_voter_with_the_lowest_id_is_elected_without_a_tick(order):
+    """Optimization: failover is immediate, regardless of the order in which the voters learn that the leader
+    is down.
+    """
     network = led_by_1(len(order) + 1)
     network.isolate("1")
     report(network, order)
@@ -39,7 +43,7 @@ def test_the_first_voter_is_elected_without_a_tick(order):
 
 @pytest.mark.parametrize("order", ["23", "32"])
 def test_the_voter_with_the_longer_log_is_elected_without_a_tick(order):
-    """It campaigns when it has rejected the first one."""
+    """Optimization: a voter campaigns as soon as it has rejected the pre-vote of the voter ahead of it in line."""
     network = led_by_1()
     network.cut("1", "2")
     network.propose("1", b"last")
@@ -49,7 +53,7 @@ def test_the_voter_with_the_longer_log_is_elected_without_a_tick(order):
 
 
 def test_the_second_voter_campaigns_after_two_ticks_if_the_first_is_down():
-    """The others wait for their turns."""
+    """Optimization: the voters campaign one after another, which avoids a split vote."""
     network = led_by_1(5)
     network.isolate("1")
     network.isolate("2")
@@ -60,8 +64,8 @@ def test_the_second_voter_campaigns_after_two_ticks_if_the_first_is_down():
 
 
 @pytest.mark.parametrize(("count", "flapping"), [(3, "2"), (3, "3"), (5, "23")])
-def test_reports_of_a_minority_depose_no_leader(count, flapping):
-    """No term changes, and the next heartbeat undoes each report."""
+def test_false_reports_on_a_minority_do_not_depose_the_leader(count, flapping):
+    """Liveness: a report that the leader is down does not change any term, and the next heartbeat reverts it."""
     network = led_by_1(count)
     for _ in range(30):
         report(network, flapping)
@@ -70,8 +74,10 @@ def test_reports_of_a_minority_depose_no_leader(count, flapping):
     assert {("1", 1)} == {(peer.raft.leader, peer.raft.term) for peer in network}
 
 
-def test_reports_do_not_break_the_promise_of_a_read_lease():
-    """The old leader may still serve reads."""
+def test_fast_failover_is_disabled_by_read_leases():
+    """Safety: no leader is elected within an election timeout, because the old leader may still be serving reads under
+    its lease (thesis 6.4.1).
+    """
     network = led_by_1(read_lease=True)
     network.isolate("1")
     report(network, "23")

@@ -1,4 +1,7 @@
-"""How much is sent ahead of the answers, and how much is kept: etcd-io/raft's raft_test and raft_flow_control_test."""
+"""Flow control: probing, pipelining (thesis 10.2.2), and the limits on message size and uncommitted entries.
+
+Most cases come from etcd-io/raft's raft_test and raft_flow_control_test.
+"""
 
 from __future__ import annotations
 
@@ -56,10 +59,15 @@ def answer_heartbeat(peer: Peer) -> list[AppendEntries]:
         pytest.param(0, False, 0, 4, [(0, 0)], True, id="accept at the origin: replicate"),
     ],
 )
-def test_an_answer_moves_the_progress(
+def test_an_append_response_updates_the_match_and_next_indexes(
     index: int, reject: bool, match: int, next_index: int, sent: list[tuple[int, int]], piggyback_commit: bool
 ) -> None:
-    """Log L[1,1] and the no-op at 3; 2 is probed at 3 (TestLeaderAppResp). sent = (previous index, commit)."""
+    """Liveness: a rejection moves the next index back, and an acknowledgement advances the match index (paper 5.3;
+    TestLeaderAppResp).
+
+    The leader's log has the terms [1, 1] followed by its no-op, and node 2 is probed with entry 3. ``sent`` lists the
+    (previous index, commit index) of each append that follows.
+    """
     peer, progress = leader_of("123", log=terms(1, 1), piggyback_commit=piggyback_commit)
     assert (0, 3) == (progress.match, progress.next)
 
@@ -73,8 +81,10 @@ def test_an_answer_moves_the_progress(
 
 
 @pytest.mark.parametrize(("state", "next_index"), [(ProgressState.REPLICATE, 6), (ProgressState.PROBE, 2)])
-def test_sending_moves_next_only_while_replicating(state: ProgressState, next_index: int) -> None:
-    """A probe is not known to arrive at a matching log (TestLeaderIncreaseNext)."""
+def test_sending_advances_the_next_index_only_while_replicating(state: ProgressState, next_index: int) -> None:
+    """Optimization: the leader advances the next index optimistically, but only once it knows that the logs match
+    (thesis 10.2.2; TestLeaderIncreaseNext).
+    """
     peer, progress = leader_of("12", log=terms(1, 2, 3))
     progress.state, progress.next = state, 2
 
@@ -83,8 +93,8 @@ def test_sending_moves_next_only_while_replicating(state: ProgressState, next_in
     assert next_index == progress.next
 
 
-def test_the_leader_acknowledges_itself_when_durable() -> None:
-    """Own entries count in its own progress only after the sync (TestProgressLeader)."""
+def test_the_leader_acknowledges_its_own_entries_only_when_they_are_durable() -> None:
+    """Safety: the leader's own match index advances only after the sync (thesis 10.2.1; TestProgressLeader)."""
     peer = Peer("1", "12")
     peer.lazy = True
     peer.raft.become_candidate()
@@ -100,8 +110,8 @@ def test_the_leader_acknowledges_itself_when_durable() -> None:
     assert (6, 7) == (own.match, own.next)
 
 
-def test_an_answer_resumes_each_follower_by_itself() -> None:
-    """Whoever has answered its probe is sent entries, the other waits (TestMsgAppRespWaitReset)."""
+def test_each_follower_is_paused_until_it_answers_its_own_probe() -> None:
+    """A follower that has responded is sent entries while the other one still waits (TestMsgAppRespWaitReset)."""
     peer = Peer()
     peer.lead(acknowledged=False)
     acknowledge(peer, 1)
@@ -114,8 +124,8 @@ def test_an_answer_resumes_each_follower_by_itself() -> None:
     assert ("3", (Entry(2, 1),)) == (to_3.to, to_3.entries)
 
 
-def test_a_follower_that_was_paused_hears_of_the_commit() -> None:
-    """What was committed while it did not answer is told with the next message, though there are no entries to send."""
+def test_a_resumed_follower_is_sent_the_commit_index_that_it_missed() -> None:
+    """Liveness: the leader sends the commit index even though it has no entries to send."""
     peer = Peer()
     peer.lead(acknowledged=False)
     acknowledge(peer, 1)
@@ -126,7 +136,9 @@ def test_a_follower_that_was_paused_hears_of_the_commit() -> None:
 
 
 def test_a_rejection_while_replicating_leads_back_to_probing() -> None:
-    """A message was lost: start again behind what is known to match, one message at a time (5.3)."""
+    """Liveness: after a lost append, the leader retries from just after the match index, one message at a time (paper
+    5.3; thesis 10.2.2).
+    """
     peer, progress = leader_of("12")
     progress.become_replicate()
     propose(peer)
@@ -144,7 +156,9 @@ def test_a_rejection_while_replicating_leads_back_to_probing() -> None:
 
 
 def test_an_unreachable_follower_is_probed_again() -> None:
-    """What was sent ahead may be lost (TestRecvMsgUnreachable)."""
+    """Liveness: pipelined appends may have been lost, so the next index is reset (thesis 10.2.2;
+    TestRecvMsgUnreachable).
+    """
     peer, progress = leader_of("12", log=terms(1, 1, 1))
     progress.match = 3
     progress.become_replicate()
@@ -155,8 +169,8 @@ def test_an_unreachable_follower_is_probed_again() -> None:
     assert (ProgressState.PROBE, 4) == (progress.state, progress.next)
 
 
-def test_an_unreachable_follower_is_found_again_without_proposals() -> None:
-    """It has everything: its answers to a heartbeat and to the empty probe behind it are enough to send ahead again."""
+def test_an_up_to_date_follower_leaves_the_probe_state_without_a_proposal() -> None:
+    """Liveness: after a disconnect, responses to a heartbeat and an empty probe are enough to resume pipelining."""
     peer, progress = leader_of("12")
     acknowledge(peer, 1)
     peer.node.report_unreachable("2")
@@ -170,7 +184,7 @@ def test_an_unreachable_follower_is_found_again_without_proposals() -> None:
 
 
 def test_a_follower_awaiting_a_snapshot_is_not_probed_after_a_disconnect() -> None:
-    """The snapshot comes on another one: whoever sends it says what became of it."""
+    """The snapshot uses a separate connection, and its sender reports the outcome."""
     peer, progress = leader_of("12", log=terms(1, 1, 1))
     progress.become_snapshot(3)
 
@@ -182,8 +196,10 @@ def test_a_follower_awaiting_a_snapshot_is_not_probed_after_a_disconnect() -> No
 # -- probing -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_heartbeat_answer_resumes() -> None:
-    """Sending a heartbeat does not, its answer does (TestProgressResumeByHeartbeatResp)."""
+def test_a_heartbeat_response_resumes_paused_replication() -> None:
+    """Liveness: the response ends the pause, whereas sending the heartbeat does not
+    (TestProgressResumeByHeartbeatResp).
+    """
     peer, progress = leader_of("12")
     progress.paused = True
     peer.beat()
@@ -195,15 +211,17 @@ def test_a_heartbeat_answer_resumes() -> None:
     assert not progress.paused
 
 
-def test_a_probe_is_sent_alone() -> None:
-    """Further proposals wait until it is answered (TestProgressPaused)."""
+def test_only_one_probe_is_in_flight_at_a_time() -> None:
+    """Further proposals are not sent until the follower responds (TestProgressPaused)."""
     peer, _ = leader_of("12")
 
     assert [1, 0, 0] == [len(propose(peer)) for _ in range(3)]
 
 
 def test_a_lost_probe_is_sent_again() -> None:
-    """Once per answer to a heartbeat, not per heartbeat, not per proposal (TestSendAppendForProgressProbe)."""
+    """Liveness: the leader retries an unanswered append (paper 5.3). It does so once per heartbeat response, rather
+    than for each heartbeat or proposal (TestSendAppendForProgressProbe).
+    """
     peer, progress = leader_of("12")
     [first] = propose(peer)
     assert (0, True) == (first.previous_index, progress.paused)
@@ -218,8 +236,8 @@ def test_a_lost_probe_is_sent_again() -> None:
         assert (0, True) == (again.previous_index, progress.paused)
 
 
-def test_nothing_is_sent_beside_a_snapshot() -> None:
-    """Entries wait until the snapshot has arrived (TestSendAppendForProgressSnapshot)."""
+def test_no_entries_are_sent_while_a_snapshot_is_in_flight() -> None:
+    """From etcd's TestSendAppendForProgressSnapshot."""
     peer, progress = leader_of("12")
     progress.become_snapshot(10)
 
@@ -230,15 +248,17 @@ def test_nothing_is_sent_beside_a_snapshot() -> None:
 
 
 def test_replicating_sends_each_proposal_at_once() -> None:
-    """Ahead of the answers (TestSendAppendForProgressReplicate)."""
+    """Optimization: appends are pipelined without waiting for responses (thesis 10.2.2;
+    TestSendAppendForProgressReplicate).
+    """
     peer, progress = leader_of("12")
     progress.become_replicate()
 
     assert [1] * 10 == [len(propose(peer)) for _ in range(10)]
 
 
-def test_a_full_window_stops_the_flow() -> None:
-    """256 messages may be on their way, no more (TestMsgAppFlowControlFull)."""
+def test_a_full_window_pauses_replication() -> None:
+    """At most ``inflight_messages_max`` appends may be unacknowledged (TestMsgAppFlowControlFull)."""
     peer, progress = leader_of("12", inflight_messages_max=256)
     progress.become_replicate()
 
@@ -248,7 +268,7 @@ def test_a_full_window_stops_the_flow() -> None:
 
 
 def test_an_acknowledgement_moves_the_window() -> None:
-    """It frees all slots up to its index; a stale one frees none (TestMsgAppFlowControlMoveForward)."""
+    """It frees all slots up to its index, and a stale one frees none (TestMsgAppFlowControlMoveForward)."""
     peer, progress = leader_of("12", inflight_messages_max=16)
     progress.become_replicate()
     for _ in range(16):
@@ -267,7 +287,9 @@ def test_an_acknowledgement_moves_the_window() -> None:
 
 
 def test_a_full_window_lets_empty_messages_through() -> None:
-    """One per answer to a heartbeat: it finds out what was lost (TestMsgAppFlowControlRecvHeartbeat)."""
+    """Liveness: each heartbeat response triggers one empty append, which reveals whether earlier appends were lost
+    (TestMsgAppFlowControlRecvHeartbeat).
+    """
     peer, progress = leader_of("12", inflight_messages_max=16)
     progress.become_replicate()
     for _ in range(16):
@@ -281,7 +303,9 @@ def test_a_full_window_lets_empty_messages_through() -> None:
 
 
 def test_the_window_counts_messages_and_bytes() -> None:
-    """Proposals of 1,000 and 5,000 bytes through 3 messages and 9,000 bytes (TestProgressFlowControl)."""
+    """Proposals of 1,000 and 5,000 bytes pass through a window of 3 messages and 9,000 bytes
+    (TestProgressFlowControl).
+    """
     peer, progress = leader_of("12", inflight_messages_max=3, inflight_bytes_max=9000, message_bytes_max=2048)
     progress.become_probe()
     sent: list[AppendEntries] = []
@@ -303,8 +327,10 @@ def test_the_window_counts_messages_and_bytes() -> None:
 # -- sizes and limits --------------------------------------------------------------------------------------------------
 
 
-def test_messages_are_limited() -> None:
-    """A follower that was cut off catches up in messages of limited size (TestAppendPagination)."""
+def test_a_lagging_follower_catches_up_in_messages_of_limited_size() -> None:
+    """Optimization: entries are batched, up to ``message_bytes_max`` per append (thesis 10.2.2;
+    TestAppendPagination).
+    """
     network = three(message_bytes_max=2048)
     network.campaign("1")
     network.isolate("1")
@@ -320,8 +346,10 @@ def test_messages_are_limited() -> None:
     assert [5] * 3 == [len(peer.payloads) for peer in network]
 
 
-def test_the_uncommitted_tail_is_limited() -> None:
-    """A full one takes only empty proposals, an empty one takes any (TestUncommittedEntryLimit)."""
+def test_proposals_beyond_the_uncommitted_limit_are_dropped() -> None:
+    """An empty proposal is always accepted, and so is one of any size if nothing is uncommitted
+    (TestUncommittedEntryLimit).
+    """
     peer, progress = leader_of("123", uncommitted_bytes_max=1024 * len(SOME))
     progress.become_replicate()
     for _ in range(1024):
@@ -341,7 +369,9 @@ def test_the_uncommitted_tail_is_limited() -> None:
 
 
 def test_the_log_stays_bounded_without_a_quorum() -> None:
-    """A leader that is cut off refuses what it is asked (TestRawNodeBoundedLogGrowthWithPartition, etcd#10167)."""
+    """A partitioned leader drops proposals once it reaches the uncommitted limit
+    (TestRawNodeBoundedLogGrowthWithPartition, etcd#10167).
+    """
     peer, progress = leader_of("123", uncommitted_bytes_max=16 * len(SOME))
     progress.become_replicate()
     refused = 0
@@ -360,7 +390,7 @@ def test_the_log_stays_bounded_without_a_quorum() -> None:
 
 
 def test_a_new_leader_resets_the_uncommitted_size() -> None:
-    """Entries of earlier terms are not counted, and their commit takes nothing off: the account never falls below 0."""
+    """Entries from earlier terms are not counted, and committing them does not make the total negative."""
     network = three(uncommitted_bytes_max=len(SOME))
     network.campaign("1")
     network.isolate("1")
@@ -378,8 +408,8 @@ def test_a_new_leader_resets_the_uncommitted_size() -> None:
     assert ([SOME], 0) == (network["1"].payloads, network["1"].raft.uncommitted_bytes)
 
 
-def test_entries_of_earlier_leaders_make_no_room() -> None:
-    """They take none either: the limit holds for what this leader was given (raft-rs: uncommitted_state)."""
+def test_entries_of_earlier_leaders_do_not_affect_the_uncommitted_limit() -> None:
+    """They neither count towards the limit nor free up space when they are applied (raft-rs: uncommitted_state)."""
     peer = Peer("1", "12", log=[Entry(1, 1, SOME), Entry(2, 1, SOME)], term=1, uncommitted_bytes_max=2 * len(SOME))
     peer.lead(acknowledged=False)
     peer.node.propose(SOME)

@@ -1,4 +1,4 @@
-"""Heartbeats and their answers: etcd-io/raft's raft_test, section of heartbeats."""
+"""Heartbeats and their responses (paper 5.2, 5.3). Most cases come from etcd-io/raft's raft_test."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ from replikv.raft.stable import MemoryStorage
 
 @pytest.mark.parametrize(("commit", "committed"), [(3, 3), (1, 2)])
 def test_a_heartbeat_advances_the_commit_index(commit: int, committed: int) -> None:
-    """Forwards only; the answer hands the read position back (TestHandleHeartbeat)."""
+    """Safety: a heartbeat can raise a follower's commit index, but never lowers it (paper 5.3, figure 2;
+    TestHandleHeartbeat). The response echoes the read position.
+    """
     peer = Peer("1", "12", log=terms(1, 2, 3), term=3, commit=2)
 
     sent = peer.step(Heartbeat(to="1", sender="2", term=3, commit=commit, read_position=7))
@@ -23,8 +25,10 @@ def test_a_heartbeat_advances_the_commit_index(commit: int, committed: int) -> N
     assert [HeartbeatResponse(to="2", sender="1", term=3, read_position=7)] == sent
 
 
-def test_a_heartbeat_answer_of_a_follower_that_lags_is_answered_with_entries() -> None:
-    """Until it has acknowledged all there is (TestHandleHeartbeatResp)."""
+def test_a_heartbeat_response_from_a_lagging_follower_triggers_an_append() -> None:
+    """Liveness: the leader retries until the follower has acknowledged all entries (paper 5.3;
+    TestHandleHeartbeatResp).
+    """
     peer = Peer("1", "12", log=terms(1, 2, 3), term=3)
     peer.lead(acknowledged=False)
     answer = HeartbeatResponse(to="1", sender="2", term=4)
@@ -37,8 +41,10 @@ def test_a_heartbeat_answer_of_a_follower_that_lags_is_answered_with_entries() -
     assert [] == peer.step(answer)
 
 
-def test_a_heartbeat_never_commits_beyond_the_log_of_the_follower() -> None:
-    """Its commit is the lower one of the leader's and the follower's match (TestBcastBeat)."""
+def test_the_commit_index_in_a_heartbeat_is_capped_at_the_match_index() -> None:
+    """Safety: a follower must commit only entries that are known to match the leader's (paper, figure 2;
+    TestBcastBeat).
+    """
     storage = MemoryStorage()
     storage.install(snapshot_at(1000, 1, "1", "2", "3"))
     peer = Peer(storage=storage)
@@ -59,7 +65,7 @@ def test_a_heartbeat_never_commits_beyond_the_log_of_the_follower() -> None:
 
 @pytest.mark.parametrize(("role", "count"), [(Role.LEADER, 2), (Role.CANDIDATE, 0), (Role.FOLLOWER, 0)])
 def test_only_a_leader_sends_heartbeats(role: Role, count: int) -> None:
-    """The tick of another role sends none (TestRecvMsgBeat)."""
+    """A follower or candidate sends none when it ticks (paper 5.2; TestRecvMsgBeat)."""
     peer = Peer(log=terms(0, 1))
     if role is Role.FOLLOWER:
         peer.raft.become_follower(1, NO_NODE)
@@ -73,7 +79,7 @@ def test_only_a_leader_sends_heartbeats(role: Role, count: int) -> None:
 
 
 def test_a_leader_sends_a_heartbeat_per_tick() -> None:
-    """The tick is the heartbeat interval (5.2)."""
+    """Liveness: periodic heartbeats keep followers from starting an election (paper 5.2)."""
     peer = Peer("1", "12")
     peer.lead()
 

@@ -1,4 +1,6 @@
-"""Each invariant is broken once, on purpose, to see that it is noticed."""
+"""Tests of the invariant checker: each safety invariant is broken on purpose, to check that the violation is
+detected.
+"""
 
 from __future__ import annotations
 
@@ -44,14 +46,14 @@ def broken(invariants: Invariants, raft: Raft, name: str) -> None:
 
 
 def test_a_correct_cluster_passes(network: Network) -> None:
-    """However often it is looked at."""
+    """Observing the same state repeatedly does not raise either."""
     for _ in range(2):
         for peer in network:
             watcher(network).observe(peer.raft)
 
 
-def test_election_safety_between_nodes(network: Network) -> None:
-    """A second leader of the same term."""
+def test_two_leaders_in_one_term_are_detected(network: Network) -> None:
+    """Election Safety: at most one leader is elected in a term (paper 5.2)."""
     raft = network["2"].raft
     raft.become_candidate()
     raft.term = 1
@@ -61,8 +63,8 @@ def test_election_safety_between_nodes(network: Network) -> None:
 
 
 @pytest.mark.parametrize("leader", ["3", "2"], ids=["another leader", "itself, and it follows"])
-def test_election_safety_of_one_node(network: Network, leader: str) -> None:
-    """A node that takes two for the leader of a term, or itself without leading."""
+def test_a_follower_that_names_the_wrong_leader_is_detected(network: Network, leader: str) -> None:
+    """Election Safety (paper 5.2): the follower names either a second leader for the term or itself."""
     raft = network["2"].raft
     raft.leader = leader
 
@@ -70,7 +72,7 @@ def test_election_safety_of_one_node(network: Network, leader: str) -> None:
 
 
 def test_a_changed_vote_is_detected(network: Network) -> None:
-    """A vote that is turned within the term."""
+    """A node votes for at most one candidate in a term (paper 5.2)."""
     raft = network["2"].raft
     raft.vote = "3"
 
@@ -78,7 +80,9 @@ def test_a_changed_vote_is_detected(network: Network) -> None:
 
 
 def test_a_vote_forgotten_in_a_crash_is_detected(network: Network) -> None:
-    """A node that starts without the vote it has told, or tells another one yes (PySyncObj)."""
+    """A vote must survive a restart (paper 5.2, figure 2; a bug in PySyncObj). The node either restarts without the
+    vote that it sent, or votes for a second candidate.
+    """
     invariants = watcher(network)
     invariants.restarted("2")
     broken(invariants, Peer("2", storage=storage_with(terms(1, 1, 1), term=1)).raft, "one vote per term")
@@ -88,8 +92,8 @@ def test_a_vote_forgotten_in_a_crash_is_detected(network: Network) -> None:
         invariants.observe_sent(again, storage_with(term=1, vote="3"))
 
 
-def test_leader_append_only(network: Network) -> None:
-    """A leader whose log changes behind its back."""
+def test_a_leader_that_overwrites_its_own_entry_is_detected(network: Network) -> None:
+    """Leader Append-Only: a leader never overwrites or deletes entries in its log (paper 5.3)."""
     raft = network["1"].raft
     raft.log.unstable.offset = 3
     raft.log.unstable.entries = [Entry(3, 0, b"other")]
@@ -97,8 +101,8 @@ def test_leader_append_only(network: Network) -> None:
     broken(watcher(network), raft, "leader append-only")
 
 
-def test_log_matching(network: Network) -> None:
-    """Two entries of one index and term that differ."""
+def test_different_entries_with_the_same_index_and_term_are_detected(network: Network) -> None:
+    """Log Matching: entries with the same index and term store the same command (paper 5.3)."""
     network["2"].raft.log.append([Entry(4, 1, b"mine")])
     network["3"].raft.log.append([Entry(4, 1, b"yours")])
     watcher(network).observe(network["2"].raft)
@@ -107,23 +111,25 @@ def test_log_matching(network: Network) -> None:
 
 
 @pytest.mark.parametrize("term", [0, 2], ids=["a term that is over", "a term that has not begun"])
-def test_log_matching_of_terms(network: Network, term: int) -> None:
-    """An entry that no leader can have made."""
+def test_an_entry_with_an_impossible_term_is_detected(network: Network, term: int) -> None:
+    """Log Matching (paper 5.3): no leader could have created an entry whose term is below the previous entry's, or has
+    not begun yet.
+    """
     network["2"].raft.log.append([Entry(4, term)])
 
     broken(watcher(network), network["2"].raft, "log matching")
 
 
 def test_differing_earlier_entries_break_log_matching() -> None:
-    """The same entry behind different ones: no leader has sent both."""
+    """Log Matching: logs that share an entry are identical in all preceding entries (paper 5.3)."""
     invariants = Invariants()
     invariants.observe(Peer("1", log=terms(1, 2), term=2).raft)
 
     broken(invariants, Peer("2", log=terms(2, 2), term=2).raft, "log matching")
 
 
-def test_leader_completeness(network: Network) -> None:
-    """A leader without a committed entry: elected by nodes that should not have."""
+def test_a_leader_that_lacks_a_committed_entry_is_detected(network: Network) -> None:
+    """Leader Completeness: a new leader has every entry that was committed in an earlier term (paper 5.4)."""
     raft = Peer("3", log=network["3"].log[:2], term=1).raft
     raft.become_candidate()
     raft.become_leader()
@@ -133,8 +139,8 @@ def test_leader_completeness(network: Network) -> None:
     broken(invariants, raft, "leader completeness")
 
 
-def test_state_machine_safety_of_the_commit_index(network: Network) -> None:
-    """A node that knows another entry to be committed (paper, figure 8)."""
+def test_different_entries_committed_at_one_index_are_detected(network: Network) -> None:
+    """State Machine Safety: no two nodes commit different entries at the same index (paper 5.4.3, figure 8)."""
     other = Peer("3", log=[*network["3"].log[:2], Entry(3, 2)], term=2, commit=3).raft
     invariants = watcher(network)
     invariants.restarted("3")
@@ -144,14 +150,18 @@ def test_state_machine_safety_of_the_commit_index(network: Network) -> None:
 
 @pytest.mark.parametrize("entry", [Entry(3, 2, b"two"), Entry(3, 1, b"other"), Entry(4, 1)])
 def test_a_wrongly_applied_entry_is_detected(network: Network, entry: Entry) -> None:
-    """Another term, other data, or what is not committed."""
+    """State Machine Safety (paper 5.4.3): the applied entry has a different term or different data, or is not
+    committed.
+    """
     with pytest.raises(InternalError, match=r"^state machine safety: "):
         watcher(network).observe_applied("2", [entry])
 
 
 @pytest.mark.parametrize("index", [2, 4], ids=["older than what was committed", "of what is not"])
-def test_linearizable_reads(network: Network, index: int) -> None:
-    """A read that misses what was committed when it was asked for, or sees what is not (thesis 6.4, etcd#7331)."""
+def test_a_stale_or_uncommitted_read_index_is_detected(network: Network, index: int) -> None:
+    """A read must see everything that was committed when it started, and nothing that is uncommitted (thesis 6.4;
+    etcd#7331).
+    """
     invariants = watcher(network)
     invariants.read_asked("2", 7)
 
@@ -160,7 +170,7 @@ def test_linearizable_reads(network: Network, index: int) -> None:
 
 
 def test_reads_of_crashed_clients_are_not_checked(network: Network) -> None:
-    """A late answer to a client that is gone with its node, or to one that nobody knows of, serves nobody."""
+    """A read that was pending when its node restarted has no client left, so a late response to it is harmless."""
     invariants = watcher(network)
     invariants.read_asked("2", 7)
     invariants.restarted("2")
@@ -191,8 +201,10 @@ def forget_the_change(raft: Raft) -> None:
     "change",
     [forget_the_term, forget_the_change, set_back("committed"), set_back("applied"), set_back("applying")],
 )
-def test_monotonic_positions(network: Network, change: Callable[[Raft], None]) -> None:
-    """Each goes back, or out of order, once (nebula#2405, PySyncObj#166)."""
+def test_a_decreasing_term_or_index_is_detected(network: Network, change: Callable[[Raft], None]) -> None:
+    """The term and the commit and applied indexes increase monotonically (paper, figure 2; nebula#2405, PySyncObj#166).
+    The same goes for the membership and applying indexes.
+    """
     raft = network["2"].raft
     change(raft)
 
@@ -211,7 +223,7 @@ def test_monotonic_positions(network: Network, change: Callable[[Raft], None]) -
     ],
 )
 def test_a_message_sent_before_its_state_is_durable_is_detected(message: Message, disk: HardState) -> None:
-    """A term, a vote or entries that leave before they are on disk."""
+    """The term, vote and entries must be on disk before a message that depends on them is sent (paper, figure 2)."""
     with pytest.raises(InternalError, match=r"^durable before sent: "):
         Invariants().observe_sent(message, storage_with(terms(1), term=disk.term, vote=disk.vote))
 
@@ -228,12 +240,14 @@ def test_a_message_sent_before_its_state_is_durable_is_detected(message: Message
     ],
 )
 def test_a_message_that_needs_no_sync_passes(message: Message) -> None:
-    """What promises nothing, or promises what is there."""
+    """Each message either does not depend on durable state, or depends on state that is already on disk."""
     Invariants().observe_sent(message, storage_with(terms(1), term=1, vote="1"))
 
 
 def test_a_forgotten_term_is_detected() -> None:
-    """The disk that it was told of is gone."""
+    """A term must survive a restart (paper, figure 2). The node comes back in a lower term than one that it
+    has sent.
+    """
     invariants = Invariants()
     invariants.observe_sent(AppendEntriesResponse(to="1", sender="2", term=3), storage_with(term=3))
 
@@ -241,16 +255,16 @@ def test_a_forgotten_term_is_detected() -> None:
 
 
 @pytest.mark.parametrize(("match", "next_index"), [(9, 10), (3, 3)], ids=["more than it has", "and sends it again"])
-def test_true_acknowledgements(network: Network, match: int, next_index: int) -> None:
-    """A leader that believes a follower to have what it has not."""
+def test_an_invalid_match_or_next_index_is_detected(network: Network, match: int, next_index: int) -> None:
+    """The match index must not exceed what the follower has (paper, figure 2), and the next index must be above it."""
     progress = network["1"].raft.tracker.progress["2"]
     progress.match, progress.next = match, next_index
 
     broken(watcher(network), network["1"].raft, "true acknowledgements")
 
 
-def test_true_acknowledgements_of_other_entries(network: Network) -> None:
-    """The follower has as much, and something else (PySyncObj#167)."""
+def test_a_match_index_that_covers_different_entries_is_detected(network: Network) -> None:
+    """The follower's log is long enough, but its entries differ from the leader's (PySyncObj#167)."""
     raft = Peer("2", log=terms(0, 0, 0), term=1).raft
     raft.leader, raft.vote = "1", "1"
     invariants = Invariants()
@@ -261,7 +275,7 @@ def test_true_acknowledgements_of_other_entries(network: Network) -> None:
 
 
 def test_a_decreasing_match_index_is_detected(network: Network) -> None:
-    """An acknowledgement that takes another one back (PySyncObj#167)."""
+    """A leader's match index for a follower increases monotonically (paper, figure 2; PySyncObj#167)."""
     progress = network["1"].raft.tracker.progress["2"]
     progress.match -= 1
 
@@ -269,7 +283,7 @@ def test_a_decreasing_match_index_is_detected(network: Network) -> None:
 
 
 def test_overlapping_membership_changes_are_detected(network: Network) -> None:
-    """A leader that appends a change behind one that it has not applied (thesis 4.1)."""
+    """A leader must not append a membership change while an earlier one is unapplied (thesis 4.1)."""
     raft = network["1"].raft
     change = MembershipChange((MemberChange(ChangeKind.ADD_LEARNER, "4"),)).encode()
     replication.append(raft, change, EntryKind.MEMBERSHIP)
@@ -280,7 +294,7 @@ def test_overlapping_membership_changes_are_detected(network: Network) -> None:
 
 
 def test_differing_configurations_are_detected(network: Network) -> None:
-    """Two nodes that have applied the same and know other members."""
+    """Nodes that have applied the same entries must have the same membership (thesis 4)."""
     raft = network["2"].raft
     raft.tracker.switch(voters(*"1234"), 1)
 
@@ -288,7 +302,7 @@ def test_differing_configurations_are_detected(network: Network) -> None:
 
 
 def test_a_change_at_an_index_that_others_have_applied_is_detected() -> None:
-    """A change that appears where others have been already."""
+    """One node reports a membership change at an index that another node has passed without seeing one."""
     invariants = Invariants()
     for node_id, index, members in (("1", 0, "123"), ("2", 9, "1234")):
         raft = Peer(node_id, members).raft
@@ -300,8 +314,10 @@ def test_a_change_at_an_index_that_others_have_applied_is_detected() -> None:
     broken(invariants, raft, "one configuration")
 
 
-def test_quorum_overlap(network: Network) -> None:
-    """A change that skips the joint configuration."""
+def test_a_change_with_disjoint_majorities_is_detected(network: Network) -> None:
+    """Majorities of consecutive configurations must overlap (thesis 4.1, 4.3). This change replaces two voters without
+    joint consensus.
+    """
     raft = network["2"].raft
     raft.tracker.switch(voters(*"245"), 1)
     raft.membership_index = 3
@@ -316,8 +332,8 @@ def test_quorum_overlap(network: Network) -> None:
         pytest.param(Membership(voters=frozenset("123"), learners_next=frozenset("3")), id="next, and not outgoing"),
     ],
 )
-def test_voters_and_learners(network: Network, membership: Membership) -> None:
-    """Sets that no change makes."""
+def test_inconsistent_sets_of_voters_and_learners_are_detected(network: Network, membership: Membership) -> None:
+    """No node may be both a voter and a learner, and only an outgoing voter may be in ``learners_next``."""
     raft = network["2"].raft
     raft.tracker.switch(membership, 1)
 
@@ -325,15 +341,13 @@ def test_voters_and_learners(network: Network, membership: Membership) -> None:
 
 
 def test_a_member_without_progress_is_detected(network: Network) -> None:
-    """A configuration without its progress."""
     raft = network["2"].raft
     raft.tracker.membership = dataclasses.replace(raft.membership, learners=frozenset("4"))
 
     broken(watcher(network), raft, "voters and learners")
 
 
-def test_only_voters_campaign() -> None:
-    """A learner that does."""
+def test_a_learner_that_campaigns_is_detected() -> None:
     raft = Peer("1", Membership(voters=frozenset("23"), learners=frozenset("1"))).raft
     raft.become_pre_candidate()
 
@@ -353,13 +367,14 @@ def test_only_voters_campaign() -> None:
         (Membership(voters=frozenset("456"), outgoing=frozenset("123")), voters(*"789"), False),
     ],
 )
-def test_majorities_meet(one: Membership, other: Membership, meet: bool) -> None:
-    """In both directions alike."""
+def test_majorities_meet_is_true_only_if_all_quorums_overlap(one: Membership, other: Membership, meet: bool) -> None:
+    """This is the condition for a safe configuration change (thesis 4.1, 4.3). The order of the arguments is
+    irrelevant.
+    """
     assert meet == majorities_meet(one, other) == majorities_meet(other, one)
 
 
-def test_a_snapshot_is_followed(network: Network) -> None:
-    """A node that jumps ahead by a snapshot breaks nothing."""
+def test_compaction_and_restoring_a_snapshot_violate_no_invariant(network: Network) -> None:
     peer = network["3"]
     invariants = watcher(network)
     for node_id in "12":

@@ -1,4 +1,4 @@
-"""Several voters change at once, by way of a configuration in which both halves must agree (thesis 4.3)."""
+"""Joint consensus: changing several voters at once, through a configuration that needs both majorities (thesis 4.3)."""
 
 from __future__ import annotations
 
@@ -20,8 +20,10 @@ from replikv.raft.roles import Role
 FOLLOWER, CANDIDATE, LEADER = Role.FOLLOWER, Role.CANDIDATE, Role.LEADER
 
 
-def test_a_joint_configuration_is_left_by_itself() -> None:
-    """The leader proposes it as soon as it has applied the entry into it (TestRawNodeJointAutoLeave)."""
+def test_a_joint_configuration_is_left_automatically() -> None:
+    """Liveness: the leader proposes the new configuration as soon as it has applied the joint one (thesis 4.3;
+    TestRawNodeJointAutoLeave).
+    """
     network = Network({node_id: Peer(node_id, "123") for node_id in "12345"})
     network.campaign("1")
     network["1"].node.propose_membership(change("v4 v5 r3"))
@@ -34,8 +36,8 @@ def test_a_joint_configuration_is_left_by_itself() -> None:
     ]
 
 
-def test_an_explicit_joint_configuration_stays() -> None:
-    """Until it is left by a change without changes (TestRawNodeProposeAndConfChange, explicit)."""
+def test_an_explicit_joint_configuration_lasts_until_an_empty_change() -> None:
+    """From the explicit cases of etcd's TestRawNodeProposeAndConfChange."""
     network = three()
     network.campaign("1")
     network["1"].node.propose_membership(change("r3", Transition.JOINT_EXPLICIT))
@@ -49,8 +51,8 @@ def test_an_explicit_joint_configuration_stays() -> None:
     assert [False] * 3 == [peer.raft.membership.joint for peer in network]
 
 
-def test_both_halves_commit_and_elect() -> None:
-    """A majority of one half only is none (thesis 4.3)."""
+def test_elections_and_commits_need_both_halves_of_a_joint_configuration() -> None:
+    """Safety: agreement requires separate majorities of the old and new voters (thesis 4.3)."""
     peer = Peer("1", Membership(voters=frozenset("123"), outgoing=frozenset("145")))
     peer.become_candidate()
     for sender in "23":
@@ -68,7 +70,7 @@ def test_both_halves_commit_and_elect() -> None:
 
 
 def test_a_new_leader_leaves_the_joint_configuration() -> None:
-    """The one that entered it is gone before it could leave it (etcd#12136)."""
+    """Liveness: the change completes even if the leader that started it is replaced first (thesis 4.3; etcd#12136)."""
     network = three()
     network.campaign("1")
     network.hold(TimeoutNow)
@@ -86,8 +88,8 @@ def test_a_new_leader_leaves_the_joint_configuration() -> None:
     assert LEADER is network["3"].raft.role
 
 
-def test_leaving_waits_for_a_transfer_that_fails() -> None:
-    """It is tried again with the heartbeats: nothing else need ever be applied."""
+def test_a_joint_configuration_is_left_after_a_leadership_transfer_fails() -> None:
+    """Liveness: the leader retries on each tick, because it may never have another entry to apply."""
     network = three()
     network.campaign("1")
     network.ignore(TimeoutNow)
@@ -104,7 +106,7 @@ def test_leaving_waits_for_a_transfer_that_fails() -> None:
 
 
 def test_leaving_a_joint_configuration_ignores_the_uncommitted_limit() -> None:
-    """The uncommitted tail is full: that must not keep the cluster in a joint configuration."""
+    """Liveness: the limit on uncommitted bytes must not keep the cluster in a joint configuration."""
     peer = Peer("1", "1", uncommitted_bytes_max=1)
     peer.lead()
     peer.node.propose_membership(change("l2", Transition.JOINT_IMPLICIT))
@@ -115,8 +117,10 @@ def test_leaving_a_joint_configuration_ignores_the_uncommitted_limit() -> None:
 
 @pytest.mark.parametrize("lost", ["1", "2", "4"], ids=["the leader", "an old voter", "a new voter"])
 @pytest.mark.parametrize("stage", ["appended", "joint"])
-def test_three_voters_are_replaced_at_once(stage: str, lost: str) -> None:
-    """Whoever is lost on the way, the change comes to its end, and nothing that was committed is lost (thesis 4.3)."""
+def test_replacing_all_three_voters_survives_the_loss_of_one_node(stage: str, lost: str) -> None:
+    """Safety and liveness: the change completes and no committed entry is lost, whether the leader, an old voter or a
+    new voter fails midway (thesis 4.3).
+    """
     network = Network({node_id: Peer(node_id, "123") for node_id in "123456"})
     network.campaign("1")
     network.propose("1", b"before")
@@ -149,8 +153,8 @@ def commands(peer: Peer) -> list[bytes]:
 
 
 @pytest.mark.parametrize(("pre_vote", "stuck_as"), [(False, CANDIDATE), (True, Role.PRE_CANDIDATE)])
-def test_a_change_of_one_half_only_is_not_decided(pre_vote: bool, stuck_as: Role) -> None:
-    """Neither half elects without the other while the configuration is joint."""
+def test_neither_half_of_a_joint_configuration_elects_a_leader_alone(pre_vote: bool, stuck_as: Role) -> None:
+    """Safety: the old and new voters cannot make decisions independently of each other (thesis 4.3)."""
     network = Network({node_id: Peer(node_id, "123", pre_vote=pre_vote) for node_id in "12345"})
     network.campaign("1")
     network["1"].node.propose_membership(change("v4 v5 r2 r3", Transition.JOINT_EXPLICIT))

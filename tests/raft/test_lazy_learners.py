@@ -1,4 +1,6 @@
-"""Lazy learners receive entries together with the commit index, and acknowledge them once per tick."""
+"""Lazy learners, an optimization: they receive entries together with the commit index, and acknowledge them once per
+tick (see replikv/raft/replication.py).
+"""
 
 import dataclasses
 
@@ -70,7 +72,7 @@ def test_one_acknowledgement_per_tick_covers_all_entries():
     assert 4 == match(network)
 
 
-def test_a_proposal_brings_the_learner_only_what_is_committed():
+def test_a_proposal_sends_a_lazy_learner_only_committed_entries():
     network = cluster()
     network.propose("1", b"a")
     assert [] == traffic(network, "4")
@@ -123,7 +125,8 @@ def test_a_probe_is_acknowledged_at_once():
     assert 2 == match(network)
 
 
-def test_a_lost_message_is_resent_although_nothing_follows_it():
+def test_a_lost_append_is_resent_without_a_new_proposal():
+    """Liveness: the leader retries until the learner has the entry (paper 5.3)."""
     network = cluster()
     network.isolate("4")
     write(network, b"a")
@@ -166,7 +169,7 @@ def test_a_promoted_learner_counts_towards_the_quorum_without_a_tick():
     assert b"b" == network["1"].payloads[-1]
 
 
-def test_a_removed_learner_receives_its_removal():
+def test_a_removed_lazy_learner_learns_of_its_removal():
     network = cluster(message_bytes_max=1)
     write(network, b"a")
     network["1"].node.propose_membership(MembershipChange((MemberChange(ChangeKind.REMOVE, "4"),)))

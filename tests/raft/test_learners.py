@@ -1,4 +1,7 @@
-"""Who gets the log and has no say: etcd-io/raft's raft_test, the stories of learners (thesis 4.2.1)."""
+"""Learners: members that receive the log but do not count towards a majority (thesis 4.2.1).
+
+Many cases come from etcd-io/raft's raft_test.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,9 @@ def one_and_a_learner(**config: Any) -> Network:
 
 
 def test_a_learner_never_campaigns() -> None:
-    """However long it waits (TestLearnerElectionTimeout)."""
+    """A non-voting member stays a follower however long it goes without a leader (thesis 4.2.1;
+    TestLearnerElectionTimeout).
+    """
     network = one_and_a_learner()
 
     network["2"].tick(50)
@@ -32,7 +37,7 @@ def test_a_learner_never_campaigns() -> None:
 
 @pytest.mark.parametrize("pre_vote", [False, True])
 def test_a_learner_does_not_campaign_when_asked_to(pre_vote: bool) -> None:
-    """Neither by hand nor by the leader (TestLearnerCampaign)."""
+    """It ignores both a call to ``campaign`` and a TimeoutNow from the leader (TestLearnerCampaign)."""
     network = one_and_a_learner(pre_vote=pre_vote)
     network.campaign("2")
     assert FOLLOWER is network["2"].raft.role
@@ -45,7 +50,7 @@ def test_a_learner_does_not_campaign_when_asked_to(pre_vote: bool) -> None:
 
 
 def test_a_promoted_learner_can_be_elected() -> None:
-    """Once both have applied its promotion (TestLearnerPromotion)."""
+    """Liveness: once its promotion is applied, a learner is an ordinary voter (thesis 4.2.1; TestLearnerPromotion)."""
     network = one_and_a_learner()
     network.campaign("1")
     assert [LEADER, FOLLOWER] == network.roles()
@@ -62,7 +67,9 @@ def test_a_promoted_learner_can_be_elected() -> None:
 
 @pytest.mark.parametrize("pre_vote", [False, True])
 def test_a_learner_can_vote(pre_vote: bool) -> None:
-    """The candidate may know it as a voter already (TestLearnerCanVote)."""
+    """Liveness: a node votes without consulting its own configuration, because the candidate's may already list it as a
+    voter (thesis 4.1; TestLearnerCanVote).
+    """
     peer = Peer("2", Membership(voters=frozenset("1"), learners=frozenset("2")))
 
     sent = peer.step(RequestVote(to="2", sender="1", term=2, last_term=11, last_index=11, pre_vote=pre_vote))
@@ -71,7 +78,7 @@ def test_a_learner_can_vote(pre_vote: bool) -> None:
 
 
 def test_a_non_member_can_vote() -> None:
-    """A node that was added may not have learnt it, and its vote may be the one that is needed (thesis 4.2.2)."""
+    """Liveness: a node may not know yet that it was added, and its vote may be needed for a majority (thesis 4.1)."""
     peer = Peer("4", "")
 
     sent = peer.step(RequestVote(to="4", sender="1", term=2, last_term=1, last_index=1))
@@ -79,8 +86,8 @@ def test_a_non_member_can_vote() -> None:
     assert [RequestVoteResponse(to="1", sender="4", term=2)] == sent
 
 
-def test_the_votes_of_others_do_not_count() -> None:
-    """Nor do those of learners, or of who is no member by the candidate's configuration (akka-raft#49)."""
+def test_votes_from_learners_and_non_members_are_not_counted() -> None:
+    """Safety: a candidate counts only the voters in its own configuration (thesis 4.1, 4.2.1; akka-raft#49)."""
     peer = Peer("1", Membership(voters=frozenset("123"), learners=frozenset("4")))
     peer.become_candidate()
 
@@ -92,8 +99,8 @@ def test_the_votes_of_others_do_not_count() -> None:
     assert LEADER is peer.raft.role
 
 
-def test_a_learner_gets_the_log() -> None:
-    """And has no say in what is committed (TestLearnerLogReplication)."""
+def test_a_learner_receives_the_log_but_is_not_needed_for_a_commit() -> None:
+    """Liveness: an unreachable learner does not delay commits (thesis 4.2.1; TestLearnerLogReplication)."""
     network = one_and_a_learner()
     network.campaign("1")
     network.propose("1", b"somedata")
@@ -112,8 +119,8 @@ def leader_of_a_learner(**config: Any) -> Peer:
     return leader
 
 
-def test_a_read_asks_voters_only() -> None:
-    """A learner cannot tell whether somebody else was elected, so its answer would confirm nothing."""
+def test_a_read_sends_heartbeats_only_to_voters() -> None:
+    """Optimization: a learner's response cannot confirm that no other leader has been elected."""
     leader = leader_of_a_learner()
 
     leader.read(7)
@@ -121,8 +128,10 @@ def test_a_read_asks_voters_only() -> None:
     assert ["2", "3"] == [message.to for message in only(leader.take(), Heartbeat)]
 
 
-def test_a_learner_hears_some_of_the_heartbeats() -> None:
-    """One in seven, and three in each election timeout while it lacks entries; a voter hears all ten."""
+def test_a_learner_is_sent_fewer_heartbeats_than_a_voter() -> None:
+    """Optimization: a voter gets one on every tick. A learner gets one every seven ticks, or at least three per
+    election timeout while it lags.
+    """
     leader = leader_of_a_learner(election_ticks=10)
 
     def tick() -> list[str]:
@@ -138,16 +147,16 @@ def test_a_learner_hears_some_of_the_heartbeats() -> None:
     assert 3 <= sum(tick().count("4") for _ in range(10)) <= 5
 
 
-def test_a_learner_whose_log_is_being_found_hears_every_heartbeat() -> None:
-    """What was lost on the way to it goes again as soon as to a voter."""
+def test_a_learner_that_is_being_probed_is_sent_every_heartbeat() -> None:
+    """Each response triggers a probe, so lost entries are resent as promptly as they would be to a voter."""
     leader = leader_of_a_learner()
     leader.node.report_unreachable("4")
 
     assert all("4" in [message.to for message in only(leader.tick(), Heartbeat)] for _ in range(9))
 
 
-def test_a_learner_that_becomes_a_voter_confirms_reads_that_wait() -> None:
-    """It was not asked when the read came; the next heartbeat asks it."""
+def test_a_promoted_learner_can_confirm_a_pending_read() -> None:
+    """Liveness: the learner was not sent a heartbeat when the read arrived, but the next heartbeat covers the read."""
     leader = Peer("1", Membership(voters=frozenset("12"), learners=frozenset("3")))
     leader.lead()
     leader.read(7)

@@ -1,4 +1,4 @@
-"""The log out of its two halves: etcd-io/raft's log_test, table by table."""
+"""RaftLog, which combines stable storage with the unstable tail. Most tables come from etcd-io/raft's log_test."""
 
 from __future__ import annotations
 
@@ -29,8 +29,10 @@ from replikv.raft.stable import CompactedIndexError, UnavailableIndexError
         (terms(1, 2, 4, 4, at=3), 3),
     ],
 )
-def test_find_conflict(entries: list[Entry], conflict: int) -> None:
-    """The first entry that conflicts or is new, 0 without one (TestFindConflict)."""
+def test_find_conflict_returns_the_first_conflicting_or_new_index(entries: list[Entry], conflict: int) -> None:
+    """Entries conflict if they have the same index but different terms (paper 5.3). The result is 0 if the log already
+    has every entry (TestFindConflict).
+    """
     assert conflict == log_of(unstable=terms(1, 2, 3)).find_conflict(entries)
 
 
@@ -64,15 +66,21 @@ LOG_B = log_of(terms(3, 3, 4, at=11), terms(4, 4, at=14), base=(10, 3))
         (LOG_B, 0, 0, (0, 0)),
     ],
 )
-def test_find_conflict_by_term(log: RaftLog, index: int, term: int, found: tuple[int, int]) -> None:
-    """The largest entry at or below both; outside of the log the index itself (TestFindConflictByTerm)."""
+def test_find_conflict_by_term_skips_entries_with_higher_terms(
+    log: RaftLog, index: int, term: int, found: tuple[int, int]
+) -> None:
+    """Optimization: the result is the last entry at or below both the index and the term, so whole terms are skipped
+    (paper 5.3; TestFindConflictByTerm). An index outside the log is returned as is, with term 0.
+    """
     assert found == log.find_conflict_by_term(index, term)
 
 
 @pytest.mark.parametrize("index", [2, 3, 4])
 @pytest.mark.parametrize(("term", "up_to_date"), [(4, {2, 3, 4}), (2, set()), (3, {3, 4})])
-def test_is_up_to_date(index: int, term: int, up_to_date: set[int]) -> None:
-    """The later last term wins, then the longer log (TestIsUpToDate, paper 5.4.1)."""
+def test_is_up_to_date_compares_the_last_term_and_then_the_length(index: int, term: int, up_to_date: set[int]) -> None:
+    """Safety: the log with the later last term is more up-to-date, or the longer one if the terms are equal (paper
+    5.4.1; TestIsUpToDate).
+    """
     assert (index in up_to_date) == log_of(unstable=terms(1, 2, 3)).is_up_to_date(index, term)
 
 
@@ -88,8 +96,10 @@ def test_is_up_to_date(index: int, term: int, up_to_date: set[int]) -> None:
         (terms(3, 3, at=2), terms(1, 3, 3), 2),
     ],
 )
-def test_append(entries: list[Entry], log: list[Entry], offset: int) -> None:
-    """Entries take the place of what follows them, durable or not (TestAppend)."""
+def test_append_replaces_existing_entries_from_its_first_index_on(
+    entries: list[Entry], log: list[Entry], offset: int
+) -> None:
+    """This includes entries that are already durable (TestAppend)."""
     raft_log = log_of(terms(1, 2))
 
     raft_log.append(entries)
@@ -98,8 +108,8 @@ def test_append(entries: list[Entry], log: list[Entry], offset: int) -> None:
     assert offset == raft_log.unstable.offset
 
 
-def test_append_keeps_what_is_committed() -> None:
-    """Nothing committed is ever overwritten (TestAppend)."""
+def test_append_refuses_to_overwrite_a_committed_entry() -> None:
+    """Safety: a committed entry is never replaced (paper 5.4; TestAppend)."""
     log = log_of(terms(1, 2))
     log.commit_to(2)
 
@@ -127,7 +137,7 @@ def test_append_keeps_what_is_committed() -> None:
         pytest.param((0, 0), terms(1, 2), 1, 2, 1, terms(1, 2, 3), id="a late one never shortens (akka-raft#66)"),
     ],
 )
-def test_maybe_append(
+def test_maybe_append_accepts_entries_only_if_the_previous_entry_matches(
     previous: tuple[int, int],
     entries: list[Entry],
     committed: int,
@@ -135,7 +145,11 @@ def test_maybe_append(
     expected_committed: int,
     log: list[Entry],
 ) -> None:
-    """Own log L[1,2,3], committed 1: entries are taken over if the previous one matches (TestLogMaybeAppend)."""
+    """Safety: a follower checks the previous entry, truncates only on a conflict, and commits no further than the last
+    new entry (paper 5.3, figure 2; TestLogMaybeAppend).
+
+    The log starts with the terms [1, 2, 3] and a commit index of 1.
+    """
     raft_log = log_of(unstable=terms(1, 2, 3))
     raft_log.commit_to(1)
 
@@ -145,8 +159,10 @@ def test_maybe_append(
     assert log == all_entries(raft_log)
 
 
-def test_maybe_append_refuses_a_conflict_with_what_is_committed() -> None:
-    """An entry that conflicts with a committed one proves a bug: stop rather than lose it (TestLogMaybeAppend)."""
+def test_maybe_append_raises_on_a_conflict_with_a_committed_entry() -> None:
+    """Safety: every leader has all committed entries (paper 5.4), so such a conflict indicates a bug. The node stops
+    rather than lose the entry (TestLogMaybeAppend).
+    """
     log = log_of(unstable=terms(1, 2, 3))
     log.commit_to(1)
 
@@ -159,8 +175,8 @@ def test_maybe_append_refuses_a_conflict_with_what_is_committed() -> None:
 # -- compaction and snapshots ------------------------------------------------------------------------------------------
 
 
-def test_compaction_side_effects() -> None:
-    """Compacting the durable half leaves terms, matches and the unstable half alone (TestCompactionSideEffects)."""
+def test_compaction_leaves_later_terms_and_unstable_entries_intact() -> None:
+    """From etcd's TestCompactionSideEffects."""
     storage = storage_of([Entry(index, index) for index in range(1, 751)])
     log = RaftLog(storage)
     for index in range(751, 1001):
@@ -188,8 +204,10 @@ def test_compaction_side_effects() -> None:
         ([300, 299], [700], CompactedIndexError),
     ],
 )
-def test_compaction(compacted: list[int], left: list[int], error: type[Exception] | None) -> None:
-    """Compaction takes exactly the entries up to its index, within what is there, never backwards (TestCompaction)."""
+def test_compaction_discards_exactly_the_entries_up_to_its_index(
+    compacted: list[int], left: list[int], error: type[Exception] | None
+) -> None:
+    """An index beyond the log, or below an earlier compaction, is refused (TestCompaction)."""
     storage = storage_of(span(1, 1000))
     log = RaftLog(storage)
     log.commit_to(1000)
@@ -205,7 +223,7 @@ def test_compaction(compacted: list[int], left: list[int], error: type[Exception
 
 
 def test_a_log_begins_at_the_snapshot() -> None:
-    """Built over a snapshot, the log is empty, committed and applied up to it (TestLogRestore)."""
+    """A log that is created from a snapshot is empty, and is committed and applied up to its index (TestLogRestore)."""
     log = log_of(base=(1000, 1000))
 
     assert [] == all_entries(log)
@@ -214,8 +232,10 @@ def test_a_log_begins_at_the_snapshot() -> None:
     assert (1001, 1000) == (log.unstable.offset, log.stable_index())
 
 
-def test_restore() -> None:
-    """A received snapshot is the log from its arrival on; what it says is committed, and it cannot undo a commit."""
+def test_restore_replaces_the_log_and_commits_up_to_the_snapshot() -> None:
+    """A received snapshot supersedes the log (paper 7), even before it is durable. One below the commit index is
+    refused.
+    """
     log = log_of(terms(1, 1, 1), terms(1, at=4))
     log.commit_to(2)
     snapshot = snapshot_at(9, 2)
@@ -232,7 +252,7 @@ def test_restore() -> None:
 
 
 def test_a_durable_snapshot_is_read_from_storage() -> None:
-    """Once the writer has stored it, the snapshot leaves the unstable half, and entries go on behind it."""
+    """Once it is written, the snapshot leaves the unstable tail, and the entries that follow it are kept."""
     storage = storage_of(terms(1, 1))
     log = RaftLog(storage)
     snapshot = snapshot_at(9, 2)
@@ -285,11 +305,10 @@ def applying_log(applied: int, stable: int = 6) -> RaftLog:
         (5, 5, 4, []),
     ],
 )
-def test_take_committed_entries(applied: int, applying: int, stable: int, found: list[int]) -> None:
-    """What is committed, durable and not handed out yet, once.
-
-    TestHasNextCommittedEnts, TestNextCommittedEnts.
-    """
+def test_take_committed_entries_returns_each_durable_committed_entry_once(
+    applied: int, applying: int, stable: int, found: list[int]
+) -> None:
+    """From etcd's TestHasNextCommittedEnts and TestNextCommittedEnts."""
     log = applying_log(applied, stable)
     log.applying = applying
 
@@ -299,8 +318,10 @@ def test_take_committed_entries(applied: int, applying: int, stable: int, found:
 
 
 @pytest.mark.parametrize("in_progress", [False, True])
-def test_nothing_is_handed_out_before_a_snapshot_is_stored(in_progress: bool) -> None:
-    """The last row of TestNextCommittedEnts; the snapshot is at 5 here, as one at 4 would undo the commit of 5."""
+def test_no_entries_are_returned_for_applying_until_a_snapshot_is_durable(in_progress: bool) -> None:
+    """This is the last row of TestNextCommittedEnts. The snapshot is at index 5 here, because one at 4 would be below
+    the commit index.
+    """
     log = applying_log(3)
     log.restore(snapshot_at(5, 1))
     if in_progress:
@@ -311,8 +332,10 @@ def test_nothing_is_handed_out_before_a_snapshot_is_stored(in_progress: bool) ->
 
 
 @pytest.mark.parametrize(("index", "applying"), [(4, 4), (5, 5)])
-def test_applied_to(index: int, applying: int) -> None:
-    """What is applied is handed out as well, as when a snapshot's state replaces it (TestAppliedTo)."""
+def test_applied_to_also_advances_the_applying_index(index: int, applying: int) -> None:
+    """The applied index can overtake the entries returned so far, as it does when a snapshot is installed
+    (TestAppliedTo).
+    """
     log = applying_log(3)
     log.applying = 4
 
@@ -321,8 +344,8 @@ def test_applied_to(index: int, applying: int) -> None:
     assert (index, applying) == (log.applied, log.applying)
 
 
-def test_applied_stays_within_committed() -> None:
-    """To apply an entry that is not committed, or to go back, is a bug."""
+def test_the_applied_index_cannot_decrease_or_exceed_the_commit_index() -> None:
+    """Safety: only committed entries are applied, and the applied index increases monotonically (paper, figure 2)."""
     log = applying_log(4)
 
     with pytest.raises(InternalError, match="applied"):
@@ -335,8 +358,8 @@ def test_applied_stays_within_committed() -> None:
 
 
 @pytest.mark.parametrize("stable", [2, 0])
-def test_next_unstable_entries(stable: int) -> None:
-    """The writer is given what is not durable; all is read from storage after that (TestNextUnstableEnts)."""
+def test_only_unstable_entries_are_passed_to_the_writer(stable: int) -> None:
+    """Once they are durable, all entries are read from storage (TestNextUnstableEnts)."""
     entries = terms(1, 2)
     storage = storage_of(entries[:stable])
     log = RaftLog(storage)
@@ -352,8 +375,8 @@ def test_next_unstable_entries(stable: int) -> None:
 
 
 @pytest.mark.parametrize(("index", "committed"), [(3, 3), (1, 2)])
-def test_commit_to(index: int, committed: int) -> None:
-    """The commit index never falls (TestCommitTo)."""
+def test_commit_to_never_decreases_the_commit_index(index: int, committed: int) -> None:
+    """Safety: the commit index increases monotonically (paper, figure 2; TestCommitTo)."""
     log = log_of(unstable=terms(1, 2, 3))
     log.commit_to(2)
 
@@ -362,8 +385,8 @@ def test_commit_to(index: int, committed: int) -> None:
     assert committed == log.committed
 
 
-def test_commit_beyond_the_end() -> None:
-    """A commit beyond the log says that the log was lost: stop (TestCommitTo)."""
+def test_commit_to_raises_for_an_index_beyond_the_log() -> None:
+    """Safety: such an index means that the node has lost entries, so it stops (TestCommitTo)."""
     log = log_of(unstable=terms(1, 2, 3))
 
     with pytest.raises(InternalError, match="beyond"):
@@ -373,8 +396,8 @@ def test_commit_beyond_the_end() -> None:
 @pytest.mark.parametrize(
     ("index", "term", "committed"), [(2, 2, 2), (3, 3, 3), (2, 3, 1), (1, 1, 1), (4, 3, 1), (0, 0, 1)]
 )
-def test_maybe_commit(index: int, term: int, committed: int) -> None:
-    """Only an entry of the asked term commits what is before it, and only forwards (paper 5.4.2, logcabin#44)."""
+def test_maybe_commit_advances_only_to_an_entry_of_the_given_term(index: int, term: int, committed: int) -> None:
+    """Safety: entries from older terms are not committed by counting replicas (paper 5.4.2; logcabin#44)."""
     log = log_of(unstable=terms(1, 2, 3))
     log.commit_to(1)
 
@@ -384,8 +407,8 @@ def test_maybe_commit(index: int, term: int, committed: int) -> None:
 
 
 @pytest.mark.parametrize(("index", "term", "offset"), [(1, 1, 2), (2, 2, 3), (2, 1, 1), (3, 1, 1)])
-def test_stable_to(index: int, term: int, offset: int) -> None:
-    """Only the entry that was written becomes durable, not another of its index (TestStableTo)."""
+def test_stable_to_ignores_an_index_and_term_that_are_not_in_the_log(index: int, term: int, offset: int) -> None:
+    """Safety: writing an entry does not make a different entry at the same index durable (TestStableTo)."""
     log = log_of(unstable=terms(1, 2))
 
     log.unstable.stable_to(index, term)
@@ -395,8 +418,8 @@ def test_stable_to(index: int, term: int, offset: int) -> None:
 
 @pytest.mark.parametrize("new", [[], terms(2, at=6)], ids=["no entries", "one entry"])
 @pytest.mark.parametrize(("index", "term"), [(6, 2), (5, 2), (4, 2), (6, 3), (5, 3), (4, 3)])
-def test_stable_to_with_snapshot(index: int, term: int, new: list[Entry]) -> None:
-    """The snapshot's own index and those before it say nothing about entries (TestStableToWithSnap)."""
+def test_stable_to_ignores_indexes_covered_by_the_snapshot(index: int, term: int, new: list[Entry]) -> None:
+    """From etcd's TestStableToWithSnap."""
     log = log_of(unstable=new, base=(5, 2))
 
     log.unstable.stable_to(index, term)

@@ -1,4 +1,7 @@
-"""Reading the log across its two halves: etcd-io/raft's log_test, the tables of terms, slices and pages."""
+"""Reading terms, slices and pages from RaftLog, across stable storage and the unstable tail.
+
+Most tables come from etcd-io/raft's log_test.
+"""
 
 from __future__ import annotations
 
@@ -14,14 +17,14 @@ from replikv.raft.stable import CompactedIndexError, UnavailableIndexError
 
 
 @pytest.mark.parametrize(("index", "term"), [(100, 1), (150, 50), (199, 99)])
-def test_term(index: int, term: int) -> None:
-    """The term is known from the snapshot's index to the last (TestTerm)."""
+def test_term_is_known_from_the_snapshot_index_to_the_last_index(index: int, term: int) -> None:
+    """From etcd's TestTerm."""
     assert term == log_of(base=(100, 1), unstable=terms(*range(1, 100), at=101)).term(index)
 
 
 @pytest.mark.parametrize(("index", "error"), [(99, CompactedIndexError), (200, UnavailableIndexError)])
-def test_term_out_of_range(index: int, error: type[Exception]) -> None:
-    """On each side of that its own error (TestTerm)."""
+def test_term_raises_for_a_compacted_or_unavailable_index(index: int, error: type[Exception]) -> None:
+    """Each side of the log has its own exception (TestTerm)."""
     with pytest.raises(error):
         log_of(base=(100, 1), unstable=terms(*range(1, 100), at=101)).term(index)
 
@@ -36,8 +39,8 @@ def test_term_out_of_range(index: int, error: type[Exception]) -> None:
         (106, UnavailableIndexError),
     ],
 )
-def test_term_with_unstable_snapshot(index: int, expected: int | type[Exception]) -> None:
-    """A received snapshot hides what storage still has (TestTermWithUnstableSnapshot)."""
+def test_an_unstable_snapshot_hides_the_terms_in_storage(index: int, expected: int | type[Exception]) -> None:
+    """From etcd's TestTermWithUnstableSnapshot."""
     log = log_of(base=(100, 1))
     log.restore(snapshot_at(105, 1))
 
@@ -61,8 +64,12 @@ def test_term_with_unstable_snapshot(index: int, expected: int | type[Exception]
         (202, 202, InternalError),
     ],
 )
-def test_slice_bounds(low: int, high: int, error: type[Exception] | None) -> None:
-    """Compacted entries may be asked for, entries that never were may not (TestIsOutOfBounds)."""
+def test_slice_distinguishes_compacted_bounds_from_bounds_beyond_the_log(
+    low: int, high: int, error: type[Exception] | None
+) -> None:
+    """Asking for compacted entries is an expected error, whereas asking for entries that never existed is a bug
+    (TestIsOutOfBounds).
+    """
     log = log_of(base=(100, 1), unstable=span(101, 200))
 
     if error is None:
@@ -104,13 +111,15 @@ S = all_entries(SEAM_LOG)[0].size
         (149, 152, 3 * S, [149, 150, 151]),
     ],
 )
-def test_slice(low: int, high: int, bytes_max: int | None, found: list[int] | range) -> None:
-    """Across the seam of the two halves: at least one entry, then as many as fit (TestSlice)."""
+def test_slice_returns_at_least_one_entry_and_then_as_many_as_fit(
+    low: int, high: int, bytes_max: int | None, found: list[int] | range
+) -> None:
+    """The entries up to 149 are durable, and the rest are unstable (TestSlice)."""
     assert list(found) == indexes(SEAM_LOG.slice(low, high, bytes_max))
 
 
-def test_a_slice_has_no_gap_at_the_seam() -> None:
-    """Where the bound ends among the durable entries, none of the others follows, be it ever so small."""
+def test_a_size_limited_slice_has_no_gap_before_the_unstable_entries() -> None:
+    """If the limit is reached among the durable entries, no unstable entry is added, even one that would fit."""
     log = log_of([Entry(1, 1), Entry(2, 1, b"x" * 100)], [Entry(3, 1)])
 
     assert [1] == indexes(log.slice(1, 4, 3 * Entry(1, 1).size))
@@ -127,8 +136,10 @@ def test_a_slice_has_no_gap_at_the_seam() -> None:
         (201, 201, InternalError),
     ],
 )
-def test_slice_refused(low: int, high: int, error: type[Exception]) -> None:
-    """Compacted bounds, inverted ones, and those beyond the end (TestSlice)."""
+def test_slice_raises_for_compacted_inverted_or_out_of_range_bounds(
+    low: int, high: int, error: type[Exception]
+) -> None:
+    """From etcd's TestSlice."""
     with pytest.raises(error):
         SEAM_LOG.slice(low, high)
 
@@ -147,8 +158,8 @@ def pages_of(low: int, high: int, page_bytes: int) -> list[list[Entry]]:
 
 @pytest.mark.parametrize("page_bytes", [0, 1, 10, 100, S, S + 1, 2 * S])
 @pytest.mark.parametrize(("low", "high"), [(101, 200), (120, 130), (145, 155), (150, 200), (160, 160)])
-def test_scan(low: int, high: int, page_bytes: int) -> None:
-    """Pages of any size add up to the slice, and each has one entry or fits (TestScan)."""
+def test_scan_splits_a_slice_into_pages_within_the_size_limit(low: int, high: int, page_bytes: int) -> None:
+    """A page exceeds the limit only if it holds a single entry (TestScan)."""
     pages = pages_of(low, high, page_bytes)
 
     assert SEAM_LOG.slice(low, high) == [entry for page in pages for entry in page]
@@ -156,12 +167,11 @@ def test_scan(low: int, high: int, page_bytes: int) -> None:
 
 
 def test_scan_fills_its_pages() -> None:
-    """With room for two, an even number of entries comes in twos (TestScan)."""
+    """If a page has room for two entries, every page holds two (TestScan)."""
     assert {2} == {len(page) for page in pages_of(101, 199, 2 * S)}
 
 
 def test_the_visitor_can_stop_a_scan() -> None:
-    """The visitor decides after each page whether to go on."""
     visited = []
 
     def visit(page: list[Entry]) -> bool:
@@ -173,8 +183,8 @@ def test_the_visitor_can_stop_a_scan() -> None:
     assert 3 == len(visited)
 
 
-def test_scan_stops_at_an_error() -> None:
-    """An error of the visitor ends the scan, and is the caller's (TestScan)."""
+def test_an_exception_in_the_visitor_stops_the_scan_and_propagates() -> None:
+    """From etcd's TestScan."""
     visited = []
 
     def visit(page: list[Entry]) -> bool:
@@ -214,8 +224,10 @@ def test_scan_stops_at_an_error() -> None:
         pytest.param(10, (12, 2), [(13, 2), (14, 3)], True, id="term grows between entries"),
     ],
 )
-def test_check_slice(term: int, previous: tuple[int, int], entries: list[tuple[int, int]], valid: bool) -> None:
-    """What a leader of the term cannot have sent is told apart before it touches the log (TestLogSlice)."""
+def test_check_slice_rejects_entries_that_no_leader_could_have_sent(
+    term: int, previous: tuple[int, int], entries: list[tuple[int, int]], valid: bool
+) -> None:
+    """Indexes must be consecutive, and terms must neither decrease nor exceed the leader's term (TestLogSlice)."""
     received = [Entry(index, entry_term) for index, entry_term in entries]
 
     if valid:

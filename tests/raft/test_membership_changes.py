@@ -1,7 +1,7 @@
-"""Changes of the members on their way through the log (thesis 4): etcd-io/raft's raft_test and rawnode_test.
+"""Proposing and applying membership changes (thesis 4). Many cases come from etcd-io/raft's raft_test and rawnode_test.
 
-The changes themselves, without a log, are in test_changer.py; learners, joint changes, and who is removed have tests of
-their own.
+test_changer.py covers the configurations themselves, without a log. Learners, joint changes and removed members have
+their own modules.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ FOLLOWER, CANDIDATE, LEADER = Role.FOLLOWER, Role.CANDIDATE, Role.LEADER
 # -- proposing a change ------------------------------------------------------------------------------------------------
 
 
-def test_a_change_is_an_entry() -> None:
-    """The next one, and no other may be under way until it is applied (TestStepConfig)."""
+def test_a_proposed_change_is_appended_to_the_log_and_marked_pending() -> None:
+    """Configurations are stored and replicated as log entries (thesis 4.1; TestStepConfig)."""
     peer = Peer("1", "12")
     peer.lead(acknowledged=False)
 
@@ -45,10 +45,10 @@ def test_a_change_is_an_entry() -> None:
     assert EntryKind.MEMBERSHIP == peer.log[-1].kind
 
 
-def test_a_second_change_is_refused() -> None:
-    """While the first is unapplied (TestStepIgnoreConfig).
+def test_a_second_change_is_refused_while_the_first_is_unapplied() -> None:
+    """Safety: only one membership change may be in progress at a time (thesis 4.1; TestStepIgnoreConfig).
 
-    Upstream puts an empty entry in its place, and the caller never knows; here it is told, and nothing enters the log.
+    etcd silently appends an empty entry instead. Here the caller gets an error, and nothing is appended.
     """
     peer = Peer("1", "12")
     peer.lead(acknowledged=False)
@@ -65,7 +65,9 @@ def test_a_second_change_is_refused() -> None:
 
 
 def test_a_committed_change_is_pending_until_applied() -> None:
-    """A change that is committed and not applied yet is still under way."""
+    """Safety: only one change may be in progress at a time (thesis 4.1), and here a change takes effect when it is
+    applied.
+    """
     peer = Peer("1", "12")
     peer.lead()
     peer.node.propose_membership(change("v3"))
@@ -84,8 +86,10 @@ def test_a_committed_change_is_pending_until_applied() -> None:
 
 
 @pytest.mark.parametrize(("log", "pending"), [((), 0), (terms(1), 1)], ids=["an empty log", "an entry"])
-def test_a_new_leader_does_not_know_what_its_log_holds(log: list[Entry], pending: int) -> None:
-    """All that was there before its no-op has to be applied before the first change (TestNewLeaderPendingConfig)."""
+def test_a_new_leader_assumes_that_its_log_holds_a_pending_change(log: list[Entry], pending: int) -> None:
+    """Safety: only one change may be in progress at a time (thesis 4.1), so a new leader must apply all entries before
+    its no-op first (TestNewLeaderPendingConfig).
+    """
     peer = Peer("1", "12", log=log, term=1)
     peer.lead(acknowledged=False)
 
@@ -114,7 +118,7 @@ def test_a_new_leader_does_not_know_what_its_log_holds(log: list[Entry], pending
     ],
 )
 def test_an_invalid_change_does_not_enter_the_log(membership: Membership, words: str, reason: str) -> None:
-    """The reason is told, and a later change is not held up by it."""
+    """The error gives the reason, and the refused change does not block later ones."""
     peer = Peer("1", membership)
     peer.lead()
     last_index = peer.raft.log.last_index()
@@ -126,14 +130,13 @@ def test_an_invalid_change_does_not_enter_the_log(membership: Membership, words:
     assert peer.raft.pending_membership_index <= peer.raft.log.applied
 
 
-def test_only_a_leader_takes_changes() -> None:
-    """Others say that they do not lead."""
+def test_a_follower_refuses_membership_changes() -> None:
     with pytest.raises(ProposalDroppedError, match="not the leader"):
         Peer().node.propose_membership(change("v4"))
 
 
-def test_records_change_without_a_quorum_rule() -> None:
-    """An update leaves voters and progress alone; it may be made while the configuration is joint."""
+def test_updating_a_record_leaves_the_voters_and_progress_unchanged() -> None:
+    """An update is therefore allowed even in a joint configuration."""
     peer = Peer("1", Membership(voters=frozenset("12"), outgoing=frozenset("1"), members={"2": MemberRecord("two")}))
     peer.lead()
     progress = peer.raft.tracker.progress["2"]
@@ -152,7 +155,7 @@ def test_records_change_without_a_quorum_rule() -> None:
 
 
 def test_a_node_can_be_added() -> None:
-    """TestAddNode."""
+    """From etcd's TestAddNode."""
     peer = Peer("1", "1")
 
     assert frozenset("12") == peer.node.apply_membership(entry_of(change("v2"))).voters
@@ -162,7 +165,9 @@ def test_a_node_can_be_added() -> None:
 
 
 def test_a_learner_can_be_added_promoted_and_demoted() -> None:
-    """Add one, promote it, demote oneself, promote oneself: the flags follow (TestAddLearner)."""
+    """``Progress.is_learner`` follows each change, including when the node demotes and promotes itself
+    (TestAddLearner).
+    """
     peer = Peer("1", "1")
     told = []
     for index, words in enumerate(["l2", "v2", "l1", "v1"], 1):
@@ -175,7 +180,7 @@ def test_a_learner_can_be_added_promoted_and_demoted() -> None:
 
 @pytest.mark.parametrize("membership", [voters(*"12"), Membership(voters=frozenset("1"), learners=frozenset("2"))])
 def test_any_node_but_the_last_voter_can_be_removed(membership: Membership) -> None:
-    """A voter or a learner goes; the last voter cannot (TestRemoveNode, TestRemoveLearner)."""
+    """From etcd's TestRemoveNode and TestRemoveLearner."""
     peer = Peer("1", membership)
 
     after = peer.node.apply_membership(entry_of(change("r2")))
@@ -185,14 +190,14 @@ def test_any_node_but_the_last_voter_can_be_removed(membership: Membership) -> N
         peer.node.apply_membership(entry_of(change("r1"), 2))
 
 
-def test_nodes_are_sorted() -> None:
-    """Whatever order they were given in (TestRaftNodes)."""
+def test_the_tracker_lists_nodes_in_sorted_order() -> None:
+    """From etcd's TestRaftNodes."""
     assert ["1", "2", "3"] == Peer("1", "321").raft.tracker.voters()
     assert ["1", "2", "3"] == list(Peer("1", "321").raft.tracker.progress)
 
 
-def test_a_smaller_quorum_commits_at_once() -> None:
-    """What waits for the node that is removed waits no longer (TestCommitAfterRemoveNode)."""
+def test_removing_a_voter_commits_the_entries_that_were_waiting_for_it() -> None:
+    """Liveness: the leader recomputes the commit index when the quorum shrinks (TestCommitAfterRemoveNode)."""
     peer = Peer("1", "12")
     peer.lead(acknowledged=False)
     index = peer.node.propose_membership(change("r2"))
@@ -206,8 +211,8 @@ def test_a_smaller_quorum_commits_at_once() -> None:
     assert [b"hello"] == [entry.data for entry in peer.applied if entry.kind == EntryKind.COMMANDS and entry.data]
 
 
-def test_a_smaller_quorum_confirms_reads_at_once() -> None:
-    """A read that waited for the answer of who is gone is served: nobody else will answer."""
+def test_removing_a_voter_confirms_the_reads_that_were_waiting_for_it() -> None:
+    """Liveness: the leader rechecks pending reads when the quorum shrinks, because no further response may arrive."""
     peer = Peer("1", "12")
     peer.lead()
     peer.node.propose_membership(change("r2"))
@@ -222,7 +227,7 @@ def test_a_smaller_quorum_confirms_reads_at_once() -> None:
 
 
 def test_a_new_member_is_probed_at_once() -> None:
-    """Without waiting for the next proposal or heartbeat (etcd#7571)."""
+    """Optimization: the leader does not wait for the next proposal or heartbeat (etcd#7571)."""
     peer = Peer("1", "1")
     peer.lead()
     peer.node.propose_membership(change("l2"))
@@ -236,8 +241,8 @@ def test_a_new_member_is_probed_at_once() -> None:
     )
 
 
-def test_a_change_before_its_beginning_is_not_applied() -> None:
-    """A node that knows no first configuration would make one up from the changes alone."""
+def test_applying_a_change_without_an_initial_configuration_raises() -> None:
+    """Safety: a node that does not know the previous configuration would derive a wrong one from the changes alone."""
     peer = Peer("4", "")
 
     with pytest.raises(InternalError, match="the previous configuration is unknown"):
@@ -246,7 +251,10 @@ def test_a_change_before_its_beginning_is_not_applied() -> None:
 
 @pytest.mark.parametrize("joint", [False, True], ids=["simple", "joint"])
 def test_an_unapplied_change_blocks_a_campaign(joint: bool) -> None:
-    """By timeout and by transfer; after it is applied the transfer works (TestConfChange[V2]CheckBeforeCampaign)."""
+    """Safety: a node with a committed but unapplied change would count votes against an outdated configuration. It
+    ignores both its election timeout and TimeoutNow until it has applied the change (TestConfChangeCheckBeforeCampaign,
+    TestConfChangeV2CheckBeforeCampaign).
+    """
     network = three()
     network.campaign("1")
     made = change("v4 r3") if joint else change("r3")
@@ -277,8 +285,8 @@ def test_an_unapplied_change_blocks_a_campaign(joint: bool) -> None:
 # -- catching up across changes ----------------------------------------------------------------------------------------
 
 
-def test_a_snapshot_from_before_a_member_is_not_sent_to_it() -> None:
-    """It would refuse it: the leader wants a newer one first, and sends that."""
+def test_a_new_member_is_not_sent_a_snapshot_taken_before_it_joined() -> None:
+    """Liveness: the member would reject that snapshot, so the leader requests a newer one and sends that instead."""
     storage = MemoryStorage()
     storage.install(snapshot_at(10, 1, "1"))
     peer = Peer("1", storage=storage)
@@ -297,7 +305,7 @@ def test_a_snapshot_from_before_a_member_is_not_sent_to_it() -> None:
 
 
 def test_a_former_leader_requests_no_snapshot() -> None:
-    """Who needs one is the next leader's concern."""
+    """Once it steps down, the member that needed the snapshot is the next leader's responsibility."""
     storage = MemoryStorage()
     storage.install(snapshot_at(10, 1, "1"))
     peer = Peer("1", storage=storage)
@@ -313,7 +321,7 @@ def test_a_former_leader_requests_no_snapshot() -> None:
 
 
 def test_a_late_change_does_not_undo_a_snapshot() -> None:
-    """It was handed out for applying before the snapshot arrived, which has it and all that came later."""
+    """Safety: a change that is waiting to be applied is skipped if a snapshot that covers it arrives first."""
     late = entry_of(change("v4"), 2)
     peer = Peer("1", log=[*terms(1), late], term=1, commit=2)
     ready = peer.node.ready()
@@ -324,8 +332,10 @@ def test_a_late_change_does_not_undo_a_snapshot() -> None:
     assert (9, frozenset("12")) == (peer.raft.membership_index, peer.raft.membership.voters)
 
 
-def test_a_replacement_of_all_members_one_by_one() -> None:
-    """1, 2, 3 become 4, 5, 6; the leader hands over when it is its turn, and nothing is lost (thesis 4)."""
+def test_all_members_can_be_replaced_one_by_one() -> None:
+    """Safety and liveness: nodes 4, 5 and 6 replace nodes 1, 2 and 3, including the leader, and no committed entry is
+    lost (thesis 4.2.2, 4.3).
+    """
     network = Network({node_id: Peer(node_id, "123") for node_id in "123456"})
     network.campaign("1")
     for gone, come in zip("123", "456", strict=True):

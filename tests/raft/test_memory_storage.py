@@ -1,8 +1,8 @@
-"""The storage in memory: etcd-io/raft's storage_test, table by table.
+"""MemoryStorage, tested with the tables of etcd-io/raft's storage_test.
 
-Where the shape differs: a snapshot's data lives elsewhere, so that CreateSnapshot is ``record_snapshot`` and
-ApplySnapshot is ``install``, both of metadata alone; and "out of date" is an InternalError, because only a bug of the
-peer can cause it.
+The interface differs from etcd's. Snapshot data is stored elsewhere, so ``record_snapshot`` (CreateSnapshot) and
+``install`` (ApplySnapshot) take only metadata. An out-of-date snapshot raises InternalError, because only a bug in the
+peer can cause one.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ S4, S5, S6 = (entry.size for entry in SIZED)
 
 
 @pytest.mark.parametrize(("index", "term"), [(3, 3), (4, 4), (5, 5)])
-def test_term(index: int, term: int) -> None:
-    """The term is known from the last compacted index on (TestStorageTerm)."""
+def test_term_is_known_from_the_last_compacted_index_on(index: int, term: int) -> None:
+    """From etcd's TestStorageTerm."""
     assert term == storage_of(terms(4, 5, at=4), base=BASE).term(index)
 
 
 @pytest.mark.parametrize(("index", "error"), [(2, CompactedIndexError), (6, UnavailableIndexError)])
-def test_term_out_of_range(index: int, error: type[Exception]) -> None:
-    """Before and after that the two errors tell which side was missed (TestStorageTerm)."""
+def test_term_raises_for_a_compacted_or_unavailable_index(index: int, error: type[Exception]) -> None:
+    """Each side of the log has its own exception (TestStorageTerm)."""
     with pytest.raises(error):
         storage_of(terms(4, 5, at=4), base=BASE).term(index)
 
@@ -45,22 +45,24 @@ def test_term_out_of_range(index: int, error: type[Exception]) -> None:
         (4, 7, S4 + S5 + S6, [4, 5, 6]),
     ],
 )
-def test_entries(low: int, high: int, bytes_max: int | None, found: list[int]) -> None:
-    """At least one entry, then as many as fit (TestStorageEntries)."""
+def test_entries_returns_at_least_one_entry_and_then_as_many_as_fit(
+    low: int, high: int, bytes_max: int | None, found: list[int]
+) -> None:
+    """From etcd's TestStorageEntries."""
     assert found == indexes(storage_of(SIZED, base=BASE).entries(low, high, bytes_max))
 
 
 @pytest.mark.parametrize(
     ("low", "high", "error"), [(2, 6, CompactedIndexError), (3, 4, CompactedIndexError), (4, 8, UnavailableIndexError)]
 )
-def test_entries_out_of_range(low: int, high: int, error: type[Exception]) -> None:
-    """Entries that are compacted, or not there yet, are refused (TestStorageEntries)."""
+def test_entries_raises_for_a_compacted_or_unavailable_range(low: int, high: int, error: type[Exception]) -> None:
+    """From etcd's TestStorageEntries."""
     with pytest.raises(error):
         storage_of(SIZED, base=BASE).entries(low, high)
 
 
-def test_last_index() -> None:
-    """The last index follows what is appended (TestStorageLastIndex)."""
+def test_append_advances_the_last_index() -> None:
+    """From etcd's TestStorageLastIndex."""
     storage = storage_of(terms(4, 5, at=4), base=BASE)
     assert 5 == storage.last_index()
 
@@ -69,8 +71,8 @@ def test_last_index() -> None:
     assert 6 == storage.last_index()
 
 
-def test_first_index() -> None:
-    """The first index follows compaction (TestStorageFirstIndex)."""
+def test_compact_advances_the_first_index() -> None:
+    """From etcd's TestStorageFirstIndex."""
     storage = storage_of(terms(4, 5, at=4), base=BASE)
     assert 4 == storage.first_index()
 
@@ -80,8 +82,8 @@ def test_first_index() -> None:
 
 
 @pytest.mark.parametrize(("index", "left"), [(4, terms(5, at=5)), (5, [])])
-def test_compact(index: int, left: list[Entry]) -> None:
-    """What is compacted is gone but for the last one's term (TestStorageCompact)."""
+def test_compact_discards_entries_but_keeps_the_term_of_the_last_one(index: int, left: list[Entry]) -> None:
+    """The consistency check for the next entry needs that term (paper 7; TestStorageCompact)."""
     storage = storage_of(terms(4, 5, at=4), base=BASE)
 
     storage.compact(index)
@@ -94,8 +96,8 @@ def test_compact(index: int, left: list[Entry]) -> None:
 @pytest.mark.parametrize(
     ("index", "error"), [(2, CompactedIndexError), (3, CompactedIndexError), (6, UnavailableIndexError)]
 )
-def test_compact_refused(index: int, error: type[Exception]) -> None:
-    """What is compacted already, or not there yet, cannot be; nothing changes (TestStorageCompact)."""
+def test_compact_raises_for_a_compacted_or_unavailable_index(index: int, error: type[Exception]) -> None:
+    """The log is left unchanged (TestStorageCompact)."""
     storage = storage_of(terms(4, 5, at=4), base=BASE)
 
     with pytest.raises(error):
@@ -105,8 +107,8 @@ def test_compact_refused(index: int, error: type[Exception]) -> None:
 
 
 @pytest.mark.parametrize(("index", "term"), [(4, 4), (5, 5)])
-def test_record_snapshot(index: int, term: int) -> None:
-    """A snapshot of the own state is noted; the entries stay until they are compacted (TestStorageCreateSnapshot)."""
+def test_record_snapshot_stores_the_metadata_and_keeps_the_entries(index: int, term: int) -> None:
+    """The entries remain until they are compacted (TestStorageCreateSnapshot)."""
     storage = storage_of(terms(4, 5, at=4), base=BASE)
     snapshot = snapshot_at(index, term, "1", "2", "3")
 
@@ -117,8 +119,8 @@ def test_record_snapshot(index: int, term: int) -> None:
     assert (4, 5) == (storage.first_index(), storage.last_index())
 
 
-def test_record_snapshot_refused() -> None:
-    """Neither one older than the newest, nor one that the log contradicts (TestStorageCreateSnapshot)."""
+def test_record_snapshot_refuses_an_older_snapshot_or_a_mismatched_term() -> None:
+    """From etcd's TestStorageCreateSnapshot."""
     storage = storage_of(terms(4, 5, at=4), base=BASE)
     storage.record_snapshot(snapshot_at(5, 5))
 
@@ -142,8 +144,8 @@ def test_record_snapshot_refused() -> None:
         (terms(5, at=6), terms(4, 5, 5, at=4)),
     ],
 )
-def test_append(appended: list[Entry], log: list[Entry]) -> None:
-    """What is compacted is passed over, what conflicts is replaced (TestStorageAppend)."""
+def test_append_skips_compacted_entries_and_replaces_conflicting_ones(appended: list[Entry], log: list[Entry]) -> None:
+    """From etcd's TestStorageAppend."""
     storage = storage_of(terms(4, 5, at=4), base=BASE)
 
     storage.append(appended)
@@ -152,14 +154,14 @@ def test_append(appended: list[Entry], log: list[Entry]) -> None:
     assert sum(entry.size for entry in log) == storage.log_bytes
 
 
-def test_append_leaves_no_gap() -> None:
-    """Entries that would leave a gap are a bug (TestStorageAppend)."""
+def test_append_raises_if_it_would_leave_a_gap() -> None:
+    """From etcd's TestStorageAppend."""
     with pytest.raises(InternalError, match="gap"):
         storage_of(terms(4, 5, at=4), base=BASE).append(terms(5, at=7))
 
 
-def test_install() -> None:
-    """A received snapshot replaces the log; an older one afterwards is refused (TestStorageApplySnapshot)."""
+def test_install_replaces_the_log_and_refuses_an_older_snapshot() -> None:
+    """A received snapshot supersedes the log (paper 7; TestStorageApplySnapshot)."""
     storage = storage_of(terms(1, 1))
 
     storage.install(snapshot_at(4, 4, "1"))
@@ -171,8 +173,8 @@ def test_install() -> None:
     assert snapshot_at(4, 4, "1") == storage.snapshot()
 
 
-def test_install_of_the_first_membership() -> None:
-    """A snapshot at index 0 only says who the first members are (TestStorageApplySnapshot)."""
+def test_a_snapshot_at_index_0_sets_only_the_initial_membership() -> None:
+    """From etcd's TestStorageApplySnapshot."""
     storage = MemoryStorage()
 
     storage.install(snapshot_at(0, 0, "1", "2"))
@@ -181,8 +183,8 @@ def test_install_of_the_first_membership() -> None:
     assert (1, 0) == (storage.first_index(), storage.last_index())
 
 
-def test_apply_keeps_the_order_of_a_write() -> None:
-    """Of one write, the snapshot comes first, the entries go on top of it, and the hard state holds."""
+def test_apply_installs_the_snapshot_before_appending_the_entries() -> None:
+    """The hard state in the same write is stored as well."""
     storage = storage_of(terms(1, 1, 1))
 
     storage.apply(Write(HardState(7, "2", 5), tuple(terms(7, at=6)), snapshot_at(5, 6)))

@@ -1,4 +1,4 @@
-"""What non-members say counts for nothing: neither votes nor acknowledgements. And a leader votes for nobody."""
+"""Votes and acknowledgements from non-voters do not count, and no node votes twice in a term."""
 
 from __future__ import annotations
 
@@ -40,7 +40,9 @@ def leader() -> Peer:
 
 @pytest.mark.parametrize("role", [Role.PRE_CANDIDATE, Role.CANDIDATE])
 def test_25_votes_of_non_members_elect_no_leader(role: Role) -> None:
-    """Learners, strangers, and the same voter many times, are no majority of three."""
+    """Safety: a candidate needs a majority of distinct voters in its configuration, so learners, unknown nodes and
+    repeated votes do not count (paper 5.2; thesis 4.2.1).
+    """
     peer, pre_vote = candidate(role), role is Role.PRE_CANDIDATE
     for sender in ("4", "stranger", "", "1", "4", "5", "6", "7"):
         peer.step(RequestVoteResponse(to="1", sender=sender, term=peer.raft.term + pre_vote, pre_vote=pre_vote))
@@ -48,8 +50,8 @@ def test_25_votes_of_non_members_elect_no_leader(role: Role) -> None:
 
 
 @pytest.mark.parametrize("role", [Role.PRE_CANDIDATE, Role.CANDIDATE])
-def test_refusals_of_non_members_end_no_election(role: Role) -> None:
-    """Nor do they lose it: one voter's vote still wins it."""
+def test_rejections_from_non_voters_do_not_make_a_candidate_lose(role: Role) -> None:
+    """Liveness: after rejections from a learner and unknown nodes, one more voter's vote still wins the election."""
     peer = candidate(role)
     pre_vote = role is Role.PRE_CANDIDATE
     for sender in ("4", "stranger", "5", "6"):
@@ -63,7 +65,7 @@ def test_refusals_of_non_members_end_no_election(role: Role) -> None:
 @pytest.mark.parametrize("sender", ["2", "4", "stranger"])
 @pytest.mark.parametrize("pre_vote", [False, True])
 def test_25_a_leader_grants_no_vote_in_its_term(sender: str, pre_vote: bool) -> None:
-    """However long the log of the one that asks."""
+    """Safety: a leader has already voted for itself, so it rejects even a candidate with a longer log (paper 5.2)."""
     peer = leader()
     term = peer.raft.term
     (answer,) = (
@@ -79,7 +81,7 @@ def test_25_a_leader_grants_no_vote_in_its_term(sender: str, pre_vote: bool) -> 
 
 @pytest.mark.parametrize("sender", ["4", "stranger", "", "1"])
 def test_acknowledgements_of_non_members_commit_nothing(sender: str) -> None:
-    """What only they have is on no majority's disks."""
+    """Safety: an entry is committed only once a majority of the voters has it (paper 5.3; thesis 4.2.1)."""
     peer = leader()
     index = peer.node.propose(b"data")
     peer.take()
@@ -91,7 +93,9 @@ def test_acknowledgements_of_non_members_commit_nothing(sender: str) -> None:
 
 
 def test_a_vote_is_given_once_in_a_term() -> None:
-    """Whoever asks, member or not."""
+    """Safety: a node votes for at most one candidate per term, whether or not that candidate is a member (paper 5.2;
+    thesis 4.1).
+    """
     peer = Peer(members=MEMBERS, log=terms(1), term=1)
     answers = [
         message.reject

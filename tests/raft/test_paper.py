@@ -1,4 +1,6 @@
-"""The Raft paper, section by section: etcd-io/raft's raft_paper_test."""
+"""The rules of the Raft paper (extended version), section by section. Most cases come from etcd-io/raft's
+raft_paper_test.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +26,10 @@ def vote(sender: str, *, term: int, granted: bool = True) -> RequestVoteResponse
 
 
 @pytest.mark.parametrize("role", [Role.FOLLOWER, Role.CANDIDATE, Role.LEADER])
-def test_a_newer_term_is_followed(role: Role) -> None:
-    """Whoever hears of a newer term takes it and follows (5.1; TestFollower/Candidate/LeaderUpdateTermFromMessage)."""
+def test_a_node_that_sees_a_newer_term_becomes_a_follower(role: Role) -> None:
+    """Safety: a node in any role adopts a higher term and reverts to follower (paper 5.1;
+    TestFollowerUpdateTermFromMessage, TestCandidateUpdateTermFromMessage, TestLeaderUpdateTermFromMessage).
+    """
     peer = Peer()
     if role is Role.FOLLOWER:
         peer.raft.become_follower(1, "2")
@@ -48,8 +52,10 @@ def test_a_newer_term_is_followed(role: Role) -> None:
         pytest.param({"pre_vote": False, "check_quorum": False}, [], id="plain"),
     ],
 )
-def test_an_older_term_is_turned_away(config: dict[str, Any], replies: list[AppendEntriesResponse]) -> None:
-    """A request with a stale term changes nothing (5.1; TestRejectStaleTermMessage)."""
+def test_a_request_with_a_stale_term_is_rejected(config: dict[str, Any], replies: list[AppendEntriesResponse]) -> None:
+    """Safety: a request with a stale term changes neither the log nor the node's state (paper 5.1;
+    TestRejectStaleTermMessage).
+    """
     peer = Peer(term=2, **config)
 
     sent = peer.step(AppendEntries(to="1", sender="2", term=1, entries=tuple(terms(1))))
@@ -63,12 +69,14 @@ def test_an_older_term_is_turned_away(config: dict[str, Any], replies: list[Appe
 
 
 def test_a_node_starts_as_a_follower() -> None:
-    """When servers start up, they begin as followers (5.2; TestStartAsFollower)."""
+    """When servers start up, they begin as followers (paper 5.2; TestStartAsFollower)."""
     assert (Role.FOLLOWER, 0) == Peer().state
 
 
 def test_a_leader_sends_heartbeats() -> None:
-    """Each heartbeat interval the leader tells everybody that it leads, without entries (5.2; TestLeaderBcastBeat)."""
+    """Liveness: a leader maintains its authority by sending every follower periodic heartbeats, which carry no entries
+    (paper 5.2; TestLeaderBcastBeat).
+    """
     peer = Peer()
     peer.lead(acknowledged=False)
     for number in range(10):
@@ -82,9 +90,8 @@ def test_a_leader_sends_heartbeats() -> None:
 
 @pytest.mark.parametrize("role", [Role.FOLLOWER, Role.CANDIDATE])
 def test_an_election_is_started_after_the_timeout(role: Role) -> None:
-    """Without a leader, or without a winner, a new election begins in the next term.
-
-    5.2; TestFollowerStartElection, TestCandidateStartNewElection.
+    """Liveness: a follower without a leader, or a candidate whose election is undecided, starts an election for the
+    next term once it has won the pre-vote (paper 5.2; TestFollowerStartElection, TestCandidateStartNewElection).
     """
     peer = Peer()
     if role is Role.FOLLOWER:
@@ -121,7 +128,9 @@ def test_an_election_is_started_after_the_timeout(role: Role) -> None:
     ],
 )
 def test_a_majority_of_grants_or_refusals_decides_an_election(size: int, answers: str, role: Role) -> None:
-    """A majority of grants elects, a majority of refusals ends it, all else waits (TestLeaderElectionInOneRoundRPC)."""
+    """Safety: a candidate becomes leader only with votes from a majority (paper 5.2; TestLeaderElectionInOneRoundRPC).
+    It becomes a follower if a majority rejects it, and otherwise keeps waiting.
+    """
     peer = Peer("1", "12345"[:size])
     peer.become_candidate()
 
@@ -142,8 +151,10 @@ def test_a_majority_of_grants_or_refusals_decides_an_election(size: int, answers
         ("3", "2", True),
     ],
 )
-def test_one_vote_per_term(voted: str, candidate: str, reject: bool) -> None:
-    """A vote once given stands for the term, also after a restart (5.2; TestFollowerVote, PySyncObj)."""
+def test_a_node_votes_for_at_most_one_candidate_per_term(voted: str, candidate: str, reject: bool) -> None:
+    """Safety: a vote is binding for the whole term, even after a restart (paper 5.2; TestFollowerVote; a bug in
+    PySyncObj).
+    """
     peer = Peer(term=1, vote=voted)
 
     sent = peer.step(RequestVote(to="1", sender=candidate, term=1))
@@ -154,7 +165,9 @@ def test_one_vote_per_term(voted: str, candidate: str, reject: bool) -> None:
 
 @pytest.mark.parametrize("term", [1, 2])
 def test_a_candidate_gives_way_to_a_leader(term: int) -> None:
-    """A candidate that hears from a leader of its term or a newer one follows it (5.2; TestCandidateFallback)."""
+    """Liveness: a candidate becomes a follower when it hears from a leader of the same or a higher term (paper 5.2;
+    TestCandidateFallback).
+    """
     peer = Peer()
     peer.become_candidate()
 
@@ -175,7 +188,9 @@ def reset(peer: Peer, role: Role) -> None:
 
 @pytest.mark.parametrize("role", [Role.FOLLOWER, Role.CANDIDATE])
 def test_election_timeouts_are_random(role: Role) -> None:
-    """Timeouts cover the whole interval and nothing else (5.2; TestFollower/CandidateElectionTimeoutRandomized)."""
+    """Liveness: timeouts are chosen at random from a fixed interval, and cover all of it (paper 5.2;
+    TestFollowerElectionTimeoutRandomized, TestCandidateElectionTimeoutRandomized).
+    """
     peer = Peer(election_ticks=10)
     timeouts = set()
     for _ in range(500):
@@ -191,7 +206,9 @@ def test_election_timeouts_are_random(role: Role) -> None:
 
 @pytest.mark.parametrize("role", [Role.FOLLOWER, Role.CANDIDATE])
 def test_election_timeouts_seldom_collide(role: Role) -> None:
-    """Split votes are rare (5.2; TestFollowers/CandidatesElectionTimeoutNonconflict)."""
+    """Liveness: usually only one node times out first, so split votes are rare (paper 5.2;
+    TestFollowersElectionTimeoutNonconflict, TestCandidatesElectionTimeoutNonconflict).
+    """
     peers = [Peer(node_id, "12345", election_ticks=10) for node_id in "12345"]
     collisions = 0
     for _ in range(300):
@@ -211,8 +228,10 @@ def test_election_timeouts_seldom_collide(role: Role) -> None:
 # -- 5.3 Log replication -----------------------------------------------------------------------------------------------
 
 
-def test_replication_starts_with_a_proposal() -> None:
-    """The leader appends, and sends before its own sync (5.3, thesis 10.2.1; TestLeaderStartReplication)."""
+def test_a_leader_appends_a_proposal_and_sends_it_before_its_own_sync() -> None:
+    """Optimization: the leader writes an entry to its disk in parallel with replicating it (paper 5.3; thesis 10.2.1;
+    TestLeaderStartReplication).
+    """
     peer = Peer()
     peer.lead()
     peer.lazy = True
@@ -229,8 +248,10 @@ def test_replication_starts_with_a_proposal() -> None:
     ] == sent
 
 
-def test_an_entry_is_committed_by_a_majority() -> None:
-    """Then the leader applies it, and tells the followers (5.3; TestLeaderCommitEntry)."""
+def test_a_leader_applies_a_committed_entry_and_sends_the_commit_index() -> None:
+    """Liveness: once an entry is replicated, the leader applies it and tells the followers that it is committed (paper
+    5.3; TestLeaderCommitEntry).
+    """
     peer = Peer()
     peer.lead()
     peer.node.propose(SOME)
@@ -257,7 +278,9 @@ def test_an_entry_is_committed_by_a_majority() -> None:
     ],
 )
 def test_a_majority_of_acknowledgements_commits_an_entry(size: int, acceptors: str, committed: bool) -> None:
-    """An entry commits once it is on a majority of disks, the leader's included (5.3; TestLeaderAcknowledgeCommit)."""
+    """Safety: an entry is committed only once it is on a majority of disks, counting the leader's (paper 5.3;
+    TestLeaderAcknowledgeCommit).
+    """
     peer = Peer("1", "12345"[:size])
     peer.lead()
     peer.node.propose(SOME)
@@ -269,7 +292,9 @@ def test_a_majority_of_acknowledgements_commits_an_entry(size: int, acceptors: s
 
 
 def test_the_leader_counts_itself_only_when_durable() -> None:
-    """Neither alone nor with others is the leader's own copy counted before its sync (thesis 10.2.1, etcd#14370)."""
+    """Safety: the leader's own copy of an entry counts towards the majority only after the sync, even in a single-node
+    cluster (thesis 10.2.1; etcd#14370).
+    """
     for members, answers in (("1", []), ("12", ["2"])):
         peer = Peer("1", members)
         peer.lead()
@@ -284,8 +309,10 @@ def test_the_leader_counts_itself_only_when_durable() -> None:
 
 
 @pytest.mark.parametrize("log", [[], terms(2), terms(1, 2), terms(1)])
-def test_an_entry_commits_those_before_it(log: list[Entry]) -> None:
-    """Also those of earlier leaders, in order (5.3; TestLeaderCommitPrecedingEntries)."""
+def test_committing_an_entry_commits_all_preceding_entries(log: list[Entry]) -> None:
+    """Safety: this includes entries from earlier leaders, and all of them are applied in log order (paper 5.3;
+    TestLeaderCommitPrecedingEntries).
+    """
     peer = Peer(log=log, term=2)
     peer.lead(acknowledged=False)
     peer.node.propose(SOME)
@@ -300,7 +327,9 @@ def test_an_entry_commits_those_before_it(log: list[Entry]) -> None:
     ("data", "commit"), [([b"d1"], 1), ([b"d1", b"d2"], 2), ([b"d2", b"d1"], 2), ([b"d1", b"d2"], 1)]
 )
 def test_a_follower_applies_what_the_leader_committed(data: list[bytes], commit: int) -> None:
-    """In log order, and no further than the leader says (5.3; TestFollowerCommitEntry)."""
+    """Safety: a follower applies entries in log order, and only up to the leader's commit index (paper 5.3;
+    TestFollowerCommitEntry).
+    """
     peer = Peer()
     peer.raft.become_follower(1, "2")
     entries = tuple(Entry(index, 1, payload) for index, payload in enumerate(data, 1))
@@ -324,7 +353,9 @@ def test_a_follower_applies_what_the_leader_committed(data: list[bytes], commit:
 def test_a_follower_checks_the_previous_entry(
     previous: tuple[int, int], index: int, reject: bool, hint: tuple[int, int]
 ) -> None:
-    """No match: refused, with a hint where it may match (5.3; TestFollowerCheckMsgApp). previous = (index, term)."""
+    """Safety: a follower rejects an append if its log lacks the previous entry, and hints at where the logs may match
+    (paper 5.3; TestFollowerCheckMsgApp). ``previous`` is (index, term).
+    """
     peer = Peer(log=terms(1, 2), term=2, commit=1)
     peer.raft.become_follower(2, "2")
 
@@ -349,7 +380,9 @@ def test_a_follower_checks_the_previous_entry(
 def test_a_follower_deletes_conflicting_entries(
     previous: tuple[int, int], entries: list[Entry], log: list[Entry], unstable: list[Entry]
 ) -> None:
-    """Only what conflicts, and all that follows it; the rest is left (5.3; TestFollowerAppendEntries, akka-raft#66)."""
+    """Safety: a follower deletes a conflicting entry and all that follow it, and nothing else (paper 5.3;
+    TestFollowerAppendEntries, akka-raft#66).
+    """
     peer = Peer(log=terms(1, 2), term=2)
     peer.raft.become_follower(2, "2")
     peer.lazy = True
@@ -375,9 +408,10 @@ def test_a_follower_deletes_conflicting_entries(
     ],
 )
 def test_follower_logs_converge_to_the_leader(follower: list[Entry]) -> None:
-    """Whatever a follower misses or has too much of, it ends up with the leader's log (5.3, figure 7).
+    """Safety and liveness: a follower with missing or extra entries ends up with the leader's log (paper 5.3, figure 7;
+    TestLeaderSyncFollowerLog).
 
-    TestLeaderSyncFollowerLog. The third node only votes, by hand.
+    The third node does not run; the test injects its vote.
     """
     leader_log = terms(1, 1, 1, 4, 4, 5, 5, 6, 6, 6)
     network = net(
@@ -401,7 +435,9 @@ def test_follower_logs_converge_to_the_leader(follower: list[Entry]) -> None:
 
 @pytest.mark.parametrize(("log", "term"), [(terms(1), 2), (terms(1, 2), 3)])
 def test_a_vote_request_has_the_last_index_and_term(log: list[Entry], term: int) -> None:
-    """A candidate says where its log ends (5.4.1; TestVoteRequest)."""
+    """Safety: voters need both values to check that the candidate's log is up-to-date (paper 5.4.1;
+    TestVoteRequest).
+    """
     peer = Peer()
     peer.step(AppendEntries(to="1", sender="2", term=term - 1, entries=tuple(log)))
 
@@ -428,7 +464,9 @@ def test_a_vote_request_has_the_last_index_and_term(log: list[Entry], term: int)
     ],
 )
 def test_a_voter_refuses_an_older_log(log: list[Entry], last_term: int, last_index: int, reject: bool) -> None:
-    """A vote is refused if the voter's own log is more up-to-date (5.4.1; TestVoter)."""
+    """Safety: a voter denies its vote if its own log is more up-to-date than the candidate's (paper 5.4.1;
+    TestVoter).
+    """
     peer = Peer("1", "12", log=log)
 
     sent = peer.step(RequestVote(to="1", sender="2", term=3, last_index=last_index, last_term=last_term))
@@ -438,9 +476,8 @@ def test_a_voter_refuses_an_older_log(log: list[Entry], last_term: int, last_ind
 
 @pytest.mark.parametrize(("index", "committed"), [(1, 0), (2, 0), (3, 3)])
 def test_only_entries_of_the_current_term_are_committed_by_counting(index: int, committed: int) -> None:
-    """Figure 8: an older term's entry commits only under one of the leader's own (5.4.2, logcabin#44).
-
-    TestLeaderOnlyCommitsLogFromCurrentTerm.
+    """Safety: an entry from an older term is committed only indirectly, by committing one from the leader's own term
+    (paper 5.4.2, figure 8; TestLeaderOnlyCommitsLogFromCurrentTerm, logcabin#44).
     """
     peer = Peer("1", "12", log=terms(1, 2), term=2)
     peer.lead(acknowledged=False)
@@ -452,8 +489,10 @@ def test_only_entries_of_the_current_term_are_committed_by_counting(index: int, 
     assert committed == peer.raft.log.committed
 
 
-def test_a_vote_is_durable_before_it_leaves() -> None:
-    """Term and vote are on disk before anybody hears of them (figure 2; known from PySyncObj)."""
+def test_a_vote_is_durable_before_it_is_sent() -> None:
+    """Safety: a node persists its term and vote before responding, so it cannot vote twice after a restart (paper,
+    figure 2; a bug in PySyncObj).
+    """
     peer = Peer()
     peer.lazy = True
 
@@ -466,8 +505,10 @@ def test_a_vote_is_durable_before_it_leaves() -> None:
     )
 
 
-def test_a_vote_in_a_term_that_is_durable_already_is_written_too() -> None:
-    """The term came with a candidate that was refused: the vote for another one in it is news for the disk."""
+def test_a_vote_is_persisted_even_if_the_term_is_unchanged() -> None:
+    """Safety: every vote must be on disk (paper, figure 2). Here the term was already saved when an earlier candidate
+    was rejected.
+    """
     peer = Peer(log=terms(1, 1), term=1)
     refused = peer.step(RequestVote(to="1", sender="3", term=2, last_index=1, last_term=1))
     assert [True] == [message.reject for message in only(refused, RequestVoteResponse)]
@@ -479,7 +520,7 @@ def test_a_vote_in_a_term_that_is_durable_already_is_written_too() -> None:
 
 
 def test_entries_are_durable_before_they_are_acknowledged() -> None:
-    """An acknowledgement leaves only after the entries it covers are on disk (figure 2; thesis 10.2.1)."""
+    """Safety: a follower persists entries before it acknowledges them (paper, figure 2; thesis 3.8)."""
     peer = Peer()
     peer.lazy = True
     message = AppendEntries(to="1", sender="2", term=1, entries=tuple(terms(1, 1)), commit=2)
@@ -492,11 +533,11 @@ def test_entries_are_durable_before_they_are_acknowledged() -> None:
     assert terms(1, 1) == peer.applied
 
 
-def test_a_late_sync_of_replaced_entries_acknowledges_nothing() -> None:
-    """A write that was overtaken twice must not make the newest entries look durable (ABA).
+def test_a_late_sync_of_replaced_entries_does_not_mark_them_durable() -> None:
+    """Safety: a write that was superseded twice must not make the newest entries look durable (the ABA problem).
 
-    Entry 1 is of term 1, then of term 2, then of term 1 again, all before the first sync ends: storage still has to
-    pass through the entry of term 2.
+    Entry 1 has term 1, then term 2, then term 1 again, all before the first sync completes. Storage has yet to be
+    overwritten with the entry from term 2.
     """
     peer = Peer()
     peer.lazy = True
@@ -511,8 +552,10 @@ def test_a_late_sync_of_replaced_entries_acknowledges_nothing() -> None:
     assert (1, terms(1)) == (peer.raft.log.stable_index(), peer.storage.entries(1, 2))
 
 
-def test_entries_of_an_older_term_become_stable_with_the_newer() -> None:
-    """A late sync that was ignored is made good by the next write: nothing stays unstable for ever."""
+def test_entries_written_in_an_older_term_become_stable_with_the_next_write() -> None:
+    """Liveness: a sync that completes after a term change is ignored, but the new term's write covers the
+    same entries.
+    """
     peer = Peer()
     peer.lazy = True
     peer.step(AppendEntries(to="1", sender="2", term=1, entries=tuple(terms(1, 1)), commit=2))
@@ -526,8 +569,8 @@ def test_entries_of_an_older_term_become_stable_with_the_newer() -> None:
     assert terms(1, 1) == peer.applied
 
 
-def test_fresh_peers_elect_and_agree() -> None:
-    """The whole of it: an election, a proposal, the same log everywhere."""
+def test_a_new_cluster_elects_a_leader_and_applies_the_same_entries() -> None:
+    """An end-to-end check of leader election and log replication (paper 5.2, 5.3)."""
     network = net(FRESH, FRESH, FRESH)
     network.campaign("1")
     network.propose("1", SOME)

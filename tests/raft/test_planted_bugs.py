@@ -1,8 +1,9 @@
-"""Storms find bugs: each of these was made somewhere once, is planted here, and breaks the invariant that it should.
+"""Mutation tests for the randomized runs in storms.py: each known bug is planted in the core, and must violate the
+expected invariant.
 
-A storm that does not notice a broken core would prove nothing of a right one. Each bug is looked for in a few seeds: it
-is a failure of the storms, not of the core, when none of them finds it. Rarer ones (a lease that is kept too long, say)
-have tests of their own, where each step is laid out by hand.
+Runs that miss a broken core would prove nothing about a correct one. Each bug gets a limited number of seeds, and if
+none of them finds it, the fault lies with the runs rather than the core. Rarer bugs, such as a lease that is held too
+long, have their own step-by-step tests.
 """
 
 from __future__ import annotations
@@ -252,7 +253,7 @@ PLANTS: list[tuple[Plant, str, int]] = [
 @pytest.mark.slow
 @pytest.mark.parametrize(("plant", "invariant", "first"), PLANTS, ids=[plant.__name__ for plant, *_ in PLANTS])
 def test_a_planted_bug_is_found(plant: Plant, invariant: str, first: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A storm breaks the invariant that is meant to notice it."""
+    """At least one randomized run violates the invariant that is meant to catch the bug."""
     plant(monkeypatch)
     noticed = []
     for seed in itertools.islice(filter(runs_as_shipped, itertools.count(first)), SEEDS):
@@ -267,7 +268,7 @@ def test_a_planted_bug_is_found(plant: Plant, invariant: str, first: int, monkey
 
 @pytest.mark.completeness
 def test_each_invariant_has_a_bug_that_breaks_it() -> None:
-    """Those that the table of invariants.py tells."""
+    """The invariants are taken from the table in the docstring of invariants.py."""
     _, table, _ = re.split(r"^=+  =+$", invariants.__doc__ or "", flags=re.MULTILINE)[:3]
     told = {line.partition("  ")[0] for line in table.strip().splitlines() if not line.startswith(" ")}
 

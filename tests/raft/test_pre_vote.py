@@ -1,6 +1,5 @@
-"""Pre-vote (thesis 9.6): etcd-io/raft's raft_test, the stories with it.
-
-Every upstream story begins with all nodes in term 1.
+"""Pre-vote (thesis 9.6). Many cases come from etcd-io/raft's raft_test, and start with all nodes in term 1 as they do
+there.
 """
 
 from __future__ import annotations
@@ -22,7 +21,9 @@ def three_in_term_1() -> Network:
 
 
 def test_a_node_with_a_smaller_term_completes_an_election() -> None:
-    """A node that missed a term is part of the next quorum (TestNodeWithSmallerTermCanCompleteElection)."""
+    """Liveness: a node that missed some terms while partitioned can still be part of the quorum that elects the next
+    leader (thesis 9.6; TestNodeWithSmallerTermCanCompleteElection).
+    """
     network = three_in_term_1()
     network.isolate("3")
     network.campaign("1")
@@ -41,8 +42,10 @@ def test_a_node_with_a_smaller_term_completes_an_election() -> None:
     assert LEADER in {network["1"].raft.role, network["3"].raft.role}
 
 
-def test_a_split_vote_ends() -> None:
-    """Two that pass their pre-votes at once may split the vote; the next one wins (TestPreVoteWithSplitVote)."""
+def test_a_split_vote_is_resolved_by_the_next_election() -> None:
+    """Liveness: two nodes that both win the pre-vote may split the vote, and the first to retry is elected (paper 5.2;
+    TestPreVoteWithSplitVote).
+    """
     network = three_in_term_1()
     network.campaign("1")
     network.isolate("1")
@@ -55,7 +58,9 @@ def test_a_split_vote_ends() -> None:
 
 
 def test_a_stale_pre_vote_is_not_counted() -> None:
-    """What was told for a campaign that another one has overtaken begins none: nobody was asked about that."""
+    """Liveness: a pre-vote that was granted for an earlier term does not let a pre-candidate increment its term (thesis
+    9.6).
+    """
     peer = Peer("1", term=1)
     peer.node.campaign()
     peer.take()
@@ -71,8 +76,10 @@ def test_a_stale_pre_vote_is_not_counted() -> None:
     assert (CANDIDATE, 3) == (peer.raft.role, peer.raft.term)
 
 
-def test_a_pre_candidate_lets_another_pass_under_stickiness() -> None:
-    """A node that gave up on its leader does not hold up others by it (TestPreVoteWithCheckQuorum)."""
+def test_a_pre_candidate_does_not_apply_leader_stickiness() -> None:
+    """Liveness: a pre-candidate has given up on its leader, so it does not stop other nodes from being elected (thesis
+    9.6; TestPreVoteWithCheckQuorum).
+    """
     network = three_in_term_1()
     network.campaign("1")
     network.isolate("1")
@@ -99,8 +106,10 @@ def migrated() -> Network:
     return network
 
 
-def test_a_migrated_cluster_completes_an_election() -> None:
-    """A high term with a short log does not block the others for ever (TestPreVoteMigrationCanCompleteElection)."""
+def test_a_cluster_that_is_migrating_to_pre_vote_completes_an_election() -> None:
+    """Liveness: a node that reached a high term with a short log before it enabled pre-vote does not block elections
+    forever (TestPreVoteMigrationCanCompleteElection).
+    """
     network = migrated()
     network.isolate("1")
     network.expire_leader_lease()
@@ -114,8 +123,10 @@ def test_a_migrated_cluster_completes_an_election() -> None:
     assert network["2"].raft.role is LEADER or network["3"].raft.role is FOLLOWER
 
 
-def test_a_stuck_pre_candidate_is_freed() -> None:
-    """Its higher term answers the leader's heartbeat (TestPreVoteMigrationWithFreeStuckPreCandidate)."""
+def test_a_pre_candidate_with_a_higher_term_makes_the_stale_leader_step_down() -> None:
+    """Liveness: a node that can neither win a pre-vote nor follow the leader replies to a heartbeat with its higher
+    term, which the leader adopts (paper 5.1; TestPreVoteMigrationWithFreeStuckPreCandidate).
+    """
     network = migrated()
     for _ in range(2):
         network.campaign("3")
@@ -127,8 +138,10 @@ def test_a_stuck_pre_candidate_is_freed() -> None:
     assert network["1"].raft.term == network["3"].raft.term
 
 
-def test_a_follower_that_rejoins_does_not_disrupt() -> None:
-    """A leader survives the pre-vote of a node that was cut off (TestDisruptiveFollowerPreVote, etcd#9333)."""
+def test_a_follower_that_rejoins_does_not_disrupt_the_leader() -> None:
+    """Liveness: a node that returns from a partition cannot win the pre-vote, so no term changes (thesis 9.6;
+    TestDisruptiveFollowerPreVote, etcd#9333).
+    """
     network = three_in_term_1()
     network.campaign("1")
     network.isolate("3")
@@ -145,7 +158,9 @@ def test_a_follower_that_rejoins_does_not_disrupt() -> None:
 
 @pytest.mark.parametrize("pre_vote", [False, True])
 def test_a_pre_vote_of_an_older_term_is_answered(pre_vote: bool) -> None:
-    """With the voter's term, so that the asker catches up: silence could deadlock (canonical/raft#279)."""
+    """Liveness: the rejection carries the voter's term, so that the pre-candidate can catch up (paper 5.1). Ignoring
+    the request could deadlock elections (canonical/raft#279).
+    """
     peer = Peer(term=5, pre_vote=pre_vote)
 
     sent = peer.step(RequestVote(to="1", sender="2", term=3, last_index=9, last_term=3, pre_vote=True))
@@ -153,8 +168,8 @@ def test_a_pre_vote_of_an_older_term_is_answered(pre_vote: bool) -> None:
     assert [RequestVoteResponse(to="2", sender="1", term=5, reject=True, pre_vote=True)] == sent
 
 
-def test_a_rejected_pre_vote_brings_the_newer_term() -> None:
-    """The asker follows the term of whoever refuses it, and may ask in it."""
+def test_a_pre_candidate_adopts_the_newer_term_of_a_rejection() -> None:
+    """Liveness: the node becomes a follower in the voter's term, from which it can campaign again (paper 5.1)."""
     peer = Peer(term=2)
     peer.node.campaign()
     peer.take()
@@ -165,8 +180,8 @@ def test_a_rejected_pre_vote_brings_the_newer_term() -> None:
     assert (FOLLOWER, 5) == peer.state
 
 
-def test_a_pre_vote_leaves_no_trace() -> None:
-    """Asking changes neither term nor vote, on disk neither, however often it is done (thesis 9.6)."""
+def test_repeated_pre_votes_change_neither_the_term_nor_the_vote() -> None:
+    """Liveness: a partitioned node does not increment its term, either in memory or on disk (thesis 9.6)."""
     peer = Peer(term=2, vote="3")
 
     peer.tick(100)

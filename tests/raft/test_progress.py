@@ -1,4 +1,6 @@
-"""A leader's view of the members: etcd-io/raft's tracker tests, and the tracker over a membership."""
+"""Progress, Inflights and Tracker: a leader's view of the members. Many cases come from etcd-io/raft's
+tracker tests.
+"""
 
 from __future__ import annotations
 
@@ -31,8 +33,10 @@ def progress_in(state: ProgressState, match: int = 0, next_index: int = 1) -> Pr
         (SNAPSHOT, True, True),
     ],
 )
-def test_is_paused(state: ProgressState, flag: bool, paused: bool) -> None:
-    """Probing and replicating pause by the flag, a snapshot on its way always (TestProgressIsPaused)."""
+def test_progress_is_paused_by_the_flag_or_by_a_pending_snapshot(
+    state: ProgressState, flag: bool, paused: bool
+) -> None:
+    """From etcd's TestProgressIsPaused."""
     progress = progress_in(state)
     progress.paused = flag
 
@@ -40,8 +44,10 @@ def test_is_paused(state: ProgressState, flag: bool, paused: bool) -> None:
 
 
 @pytest.mark.parametrize(("state", "pending", "next_index"), [(REPLICATE, 0, 2), (SNAPSHOT, 10, 11), (SNAPSHOT, 0, 2)])
-def test_become_probe(state: ProgressState, pending: int, next_index: int) -> None:
-    """Probing starts behind the match, or behind the snapshot that was sent (TestProgressBecomeProbe)."""
+def test_probing_starts_after_the_match_index_or_the_pending_snapshot(
+    state: ProgressState, pending: int, next_index: int
+) -> None:
+    """From etcd's TestProgressBecomeProbe."""
     progress = progress_in(state, match=1, next_index=5)
     progress.pending_snapshot = pending
     progress.inflights.add(4, 100)
@@ -52,8 +58,8 @@ def test_become_probe(state: ProgressState, pending: int, next_index: int) -> No
     assert (0, 0) == (progress.pending_snapshot, progress.inflights.count)
 
 
-def test_become_replicate() -> None:
-    """Replicating starts behind the match (TestProgressBecomeReplicate)."""
+def test_replicating_starts_after_the_match_index() -> None:
+    """From etcd's TestProgressBecomeReplicate."""
     progress = progress_in(PROBE, match=1, next_index=5)
     progress.paused = True
 
@@ -62,8 +68,8 @@ def test_become_replicate() -> None:
     assert (REPLICATE, 1, 2, False) == (progress.state, progress.match, progress.next, progress.paused)
 
 
-def test_become_snapshot() -> None:
-    """The snapshot's index is pending; the match stays, and what follows the snapshot is next (as in etcd's 3.6)."""
+def test_become_snapshot_moves_the_next_index_past_the_pending_snapshot() -> None:
+    """The match index is unchanged. This follows etcd 3.6."""
     progress = progress_in(PROBE, match=1, next_index=5)
 
     progress.become_snapshot(10)
@@ -75,8 +81,12 @@ def test_become_snapshot() -> None:
     ("index", "match", "next_index", "changed"),
     [(2, 3, 6, False), (3, 3, 6, False), (4, 4, 6, True), (5, 5, 6, True), (6, 6, 7, True)],
 )
-def test_maybe_update(index: int, match: int, next_index: int, changed: bool) -> None:
-    """Match and next only grow; a late answer changes nothing (TestProgressUpdate, PySyncObj#166)."""
+def test_an_acknowledgement_never_decreases_the_match_or_next_index(
+    index: int, match: int, next_index: int, changed: bool
+) -> None:
+    """Safety: the match index increases monotonically, so a stale acknowledgement is ignored (paper, figure 2;
+    TestProgressUpdate, PySyncObj#166).
+    """
     progress = progress_in(PROBE, match=3, next_index=6)
 
     assert changed == progress.maybe_update(index)
@@ -99,10 +109,12 @@ def test_maybe_update(index: int, match: int, next_index: int, changed: bool) ->
         (PROBE, 0, 10, 9, 0, True, 1),
     ],
 )
-def test_maybe_decrease_to(
+def test_a_rejection_lowers_the_next_index_unless_it_is_stale(
     state: ProgressState, match: int, next_index: int, rejected: int, hint: int, changed: bool, expected: int
 ) -> None:
-    """A rejection moves next back, never to the match or below; a late one does not (TestProgressMaybeDecr)."""
+    """Liveness: the leader retries from an earlier index, which stays above the match index (paper 5.3;
+    TestProgressMaybeDecr).
+    """
     progress = progress_in(state, match=match, next_index=next_index)
 
     assert changed == progress.maybe_decrease_to(rejected, hint)
@@ -110,8 +122,8 @@ def test_maybe_decrease_to(
     assert (match, expected) == (progress.match, progress.next)
 
 
-def test_an_answer_resumes() -> None:
-    """Both kinds of answer end the pause (TestProgressResume)."""
+def test_a_rejection_or_an_acknowledgement_ends_the_pause() -> None:
+    """From etcd's TestProgressResume."""
     progress = progress_in(PROBE, next_index=2)
     progress.paused = True
     progress.maybe_decrease_to(1, 1)
@@ -122,8 +134,8 @@ def test_an_answer_resumes() -> None:
     assert not progress.paused
 
 
-def test_a_probe_pauses_after_entries_alone() -> None:
-    """One message with entries is sent, and next stays: it is not known to match. An empty one does not pause."""
+def test_a_probe_pauses_replication_only_if_it_carries_entries() -> None:
+    """The next index does not advance, because the logs are not known to match."""
     progress = progress_in(PROBE, next_index=3)
 
     progress.sent_entries(0, 0)
@@ -133,8 +145,10 @@ def test_a_probe_pauses_after_entries_alone() -> None:
     assert (True, 3, 0) == (progress.paused, progress.next, progress.inflights.count)
 
 
-def test_replicating_sends_ahead_until_the_window_is_full() -> None:
-    """The next index moves with each message; a full window pauses, also after an empty message through it."""
+def test_appends_are_pipelined_until_the_window_is_full() -> None:
+    """Optimization: the next index advances with each append (thesis 10.2.2). While the window is full, even an empty
+    append pauses replication again.
+    """
     progress = Progress(Inflights(2, None), match=2, next=3, state=REPLICATE)
 
     progress.sent_entries(2, 100)
@@ -148,8 +162,7 @@ def test_replicating_sends_ahead_until_the_window_is_full() -> None:
     assert (True, 6, 2) == (progress.paused, progress.next, progress.inflights.count)
 
 
-def test_no_entries_while_a_snapshot_is_on_its_way() -> None:
-    """Entries beside a snapshot are a bug."""
+def test_sending_entries_while_a_snapshot_is_in_flight_raises() -> None:
     with pytest.raises(InternalError):
         progress_in(SNAPSHOT).sent_entries(1, 1)
 
@@ -169,8 +182,10 @@ def test_no_entries_while_a_snapshot_is_on_its_way() -> None:
         pytest.param(15, 408, 5, 1, 6, id="large overflow"),
     ],
 )
-def test_inflights_full(size: int, bytes_max: int | None, full_at: int, freed: int, full_again_at: int) -> None:
-    """The window is full by messages or by bytes; its last message may overshoot these (TestInflightsFull)."""
+def test_the_window_is_full_at_the_message_limit_or_the_byte_limit(
+    size: int, bytes_max: int | None, full_at: int, freed: int, full_again_at: int
+) -> None:
+    """The last message may overshoot the byte limit (TestInflightsFull)."""
     inflights = Inflights(size, bytes_max)
     added = 0
     for expected, free in ((full_at, freed), (full_again_at, 0)):
@@ -183,8 +198,8 @@ def test_inflights_full(size: int, bytes_max: int | None, full_at: int, freed: i
         inflights.free_le(free)
 
 
-def test_inflights_free_le() -> None:
-    """An acknowledgement frees everything up to its index; a late one nothing (TestInflightFreeTo)."""
+def test_an_acknowledgement_frees_the_window_up_to_its_index() -> None:
+    """A stale acknowledgement frees nothing (TestInflightFreeTo)."""
     inflights = Inflights(10, None)
     for index in range(10):
         inflights.add(index, 100 + index)
@@ -202,8 +217,7 @@ def test_inflights_free_le() -> None:
     assert [(9, 945), (5, 535), (1, 109), (2, 227), (2, 227), (0, 0)] == seen
 
 
-def test_inflights_reset() -> None:
-    """A reset empties the window."""
+def test_reset_empties_the_window() -> None:
     inflights = Inflights(1, None)
     inflights.add(1, 7)
 
@@ -226,8 +240,8 @@ def tracker_of(
     return tracker
 
 
-def test_members_are_sorted() -> None:
-    """Whoever walks over the members does so in the order of their ids (TestRaftNodes)."""
+def test_the_tracker_lists_members_in_order_of_id() -> None:
+    """From etcd's TestRaftNodes."""
     tracker = tracker_of("cab", learners="d", outgoing="ae")
 
     assert list("abcde") == list(tracker.progress)
@@ -235,8 +249,10 @@ def test_members_are_sorted() -> None:
     assert ["d"] == [node_id for node_id, progress in tracker.progress.items() if progress.is_learner]
 
 
-def test_new_progress() -> None:
-    """A member that was not heard of is tried with what follows the end of the own log, in a window of its own."""
+def test_new_progress_starts_probing_after_the_last_index() -> None:
+    """The next index starts just past the leader's log, and the match index at 0 (paper 5.3, figure 2). Each member
+    gets its own window.
+    """
     tracker = tracker_of("ab", learners="z")
 
     progress = tracker.new_progress("z", 7)
@@ -255,8 +271,10 @@ def test_new_progress() -> None:
         ("abc", "cde", {"a": 9, "b": 9, "c": 4, "d": 2, "e": 0}, 2),
     ],
 )
-def test_committed_index(voters: str, outgoing: str, match: dict[str, int], committed: int) -> None:
-    """The quorum of each half counts; a learner's acknowledgement never does."""
+def test_the_committed_index_needs_both_majorities_and_ignores_learners(
+    voters: str, outgoing: str, match: dict[str, int], committed: int
+) -> None:
+    """Safety: a commit needs a majority of each set of voters, and learners never count (thesis 4.2.1, 4.3)."""
     tracker = tracker_of(voters, outgoing=outgoing, learners="z", match={**match, "z": 99})
 
     assert committed == tracker.committed_index()
@@ -265,8 +283,8 @@ def test_committed_index(voters: str, outgoing: str, match: dict[str, int], comm
 @pytest.mark.parametrize(
     ("active", "quorum"), [("", False), ("a", False), ("ab", False), ("abd", True), ("abcz", False), ("bcde", True)]
 )
-def test_quorum_active(active: str, quorum: bool) -> None:
-    """A quorum of each half must have been heard of; learners do not count."""
+def test_an_active_quorum_needs_both_majorities_and_ignores_learners(active: str, quorum: bool) -> None:
+    """Liveness: the quorum check uses the same majorities as elections and commits (thesis 4.3, 6.2)."""
     tracker = tracker_of("abc", outgoing="ade", learners="z")
     for node_id, progress in tracker.progress.items():
         progress.recent_active = node_id in active
@@ -274,8 +292,8 @@ def test_quorum_active(active: str, quorum: bool) -> None:
     assert quorum == tracker.quorum_active()
 
 
-def test_only_the_first_answer_counts() -> None:
-    """A voter's second answer of an election changes nothing; a new election starts afresh."""
+def test_only_the_first_vote_from_each_node_counts() -> None:
+    """A second response in the same election is ignored, and ``reset_votes`` starts a new tally."""
     tracker = tracker_of("abc")
     tracker.record_vote("a", granted=True)
     tracker.record_vote("b", granted=False)
@@ -289,8 +307,8 @@ def test_only_the_first_answer_counts() -> None:
     assert VoteResult.PENDING is tracker.tally()
 
 
-def test_votes_of_others_do_not_count() -> None:
-    """Neither learners nor strangers elect anybody (akka-raft#49)."""
+def test_votes_from_learners_and_non_members_are_not_counted() -> None:
+    """Safety: an election needs a majority of the voters in the configuration (thesis 4.1, 4.2.1; akka-raft#49)."""
     tracker = tracker_of("abc", learners="z")
     for node_id in ("a", "z", "stranger"):
         tracker.record_vote(node_id, granted=True)
@@ -300,8 +318,8 @@ def test_votes_of_others_do_not_count() -> None:
     assert VoteResult.WON is tracker.tally()
 
 
-def test_switch() -> None:
-    """Who stays keeps its progress, also as a learner; who leaves is forgotten; who is new counts as heard of."""
+def test_switching_configurations_keeps_the_progress_of_remaining_members() -> None:
+    """This includes a demoted voter. A removed member is dropped, and a new one counts as recently active."""
     tracker = tracker_of("abc", match={"a": 7, "b": 5})
     kept = tracker.progress["b"]
     tracker.progress["a"].recent_active = False
@@ -317,8 +335,8 @@ def test_switch() -> None:
     assert ["a", "d"] == tracker.voters()
 
 
-def test_a_leaving_voter_is_no_learner_yet() -> None:
-    """A voter of the outgoing half that becomes a learner is one only when the joint configuration is left."""
+def test_a_demoted_voter_becomes_a_learner_only_after_the_joint_configuration() -> None:
+    """Until then, it is still one of the outgoing voters."""
     tracker = tracker_of("b", outgoing="a", learners_next="a")
     assert not tracker.progress["a"].is_learner
 

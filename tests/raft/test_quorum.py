@@ -1,4 +1,4 @@
-"""Majorities, held against their definition."""
+"""The quorum calculations, checked against naive implementations of their definitions."""
 
 from __future__ import annotations
 
@@ -43,7 +43,9 @@ def naive_vote_result(voters: frozenset[str], outgoing: frozenset[str], votes: d
 
 @given(VOTERS, MATCH)
 def test_committed_index_is_what_a_majority_has(voters: frozenset[str], match: dict[str, int]) -> None:
-    """The committed index is the largest that more than half of the voters have acknowledged (openraft#1802)."""
+    """Safety: the committed index is the highest one that more than half of the voters have acknowledged (paper 5.3;
+    openraft#1802).
+    """
     expected = naive_committed_index(voters, match)
 
     assert expected == committed_index(voters, match)
@@ -53,7 +55,9 @@ def test_committed_index_is_what_a_majority_has(voters: frozenset[str], match: d
 def test_joint_committed_index_needs_both_halves(
     voters: frozenset[str], outgoing: frozenset[str], match: dict[str, int]
 ) -> None:
-    """In a joint configuration both halves must have acknowledged it; an empty half has no say."""
+    """Safety: a commit needs majorities of both the old and new voters (thesis 4.3). An empty set imposes no
+    constraint.
+    """
     expected = min(naive_committed_index(voters, match), naive_committed_index(outgoing, match))
 
     assert expected == joint_committed_index(voters, outgoing, match)
@@ -61,7 +65,9 @@ def test_joint_committed_index_needs_both_halves(
 
 @given(VOTERS, VOTES)
 def test_vote_result_is_decided_when_no_answer_can_change_it(voters: frozenset[str], votes: dict[str, bool]) -> None:
-    """Won and lost are final whatever the missing voters answer; strangers' votes do not count."""
+    """Safety: an election is won only with a majority of the voters (paper 5.2), and lost once that is impossible.
+    Votes from non-members do not count.
+    """
     assert naive_vote_result(voters, frozenset(), votes) is vote_result(voters, votes)
 
 
@@ -70,7 +76,9 @@ def test_vote_result_is_decided_when_no_answer_can_change_it(voters: frozenset[s
 def test_joint_vote_result_needs_both_halves(
     voters: frozenset[str], outgoing: frozenset[str], votes: dict[str, bool]
 ) -> None:
-    """A joint election is won with both halves, and lost with one of them, even if the other is pending."""
+    """Safety: an election needs majorities of both the old and new voters (thesis 4.3). Losing either one loses the
+    election, even if the other is undecided.
+    """
     halves = {vote_result(voters, votes), vote_result(outgoing, votes)}
     lost = VoteResult.LOST in halves
     won = halves == {VoteResult.WON}
@@ -91,18 +99,18 @@ def test_joint_vote_result_needs_both_halves(
         ({"a": 101, "b": 102, "c": 103, "d": 103, "e": 104}, 103),
     ],
 )
-def test_committed_index_examples(acknowledged: dict[str, int], committed: int) -> None:
-    """With an even number of voters a majority is more than half."""
+def test_committed_index_is_correct_for_one_to_five_voters(acknowledged: dict[str, int], committed: int) -> None:
+    """Safety: with an even number of voters, exactly half is not a majority (paper 5.3)."""
     assert committed == committed_index(acknowledged.keys(), acknowledged)
 
 
 def test_a_voter_that_never_answered_has_acknowledged_nothing() -> None:
-    """A voter that a mapping does not know counts as 0, not as absent from the quorum."""
+    """Safety: a voter that is missing from the mapping counts as index 0, and does not shrink the quorum."""
     assert 0 == committed_index({"a", "b", "c"}, {"a": 7})
 
 
-def test_the_empty_set_of_voters_never_holds_back() -> None:
-    """Without outgoing voters a joint rule is the plain one."""
+def test_an_empty_set_of_voters_imposes_no_constraint() -> None:
+    """Without outgoing voters, the joint rule therefore reduces to a simple majority."""
     assert UNCONSTRAINED_INDEX == committed_index((), {})
     assert VoteResult.WON is vote_result((), {})
     assert 3 == joint_committed_index({"a"}, (), {"a": 3})

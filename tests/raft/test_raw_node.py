@@ -1,4 +1,4 @@
-"""RawNode, the machine with an input and an output side: etcd-io/raft's rawnode_test."""
+"""RawNode, the interface between the core and its runtime. Many cases come from etcd-io/raft's rawnode_test."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ LEARN_1, LEARN_2, LEARN_3 = (MemberChange(ChangeKind.ADD_LEARNER, node_id) for n
 
 
 def test_a_fresh_node_has_nothing_to_do() -> None:
-    """Until somebody wants something of it (TestRawNodeStart)."""
+    """It has no Ready until it receives input, and none once that input has been handled (TestRawNodeStart)."""
     peer = Peer("1", "1")
     assert not peer.node.has_ready()
 
@@ -39,7 +39,9 @@ def test_a_fresh_node_has_nothing_to_do() -> None:
 
 
 def test_a_restarted_node_applies_what_it_knows_to_be_committed() -> None:
-    """And no more: it has not heard a leader yet. There is nothing to write (TestRawNodeRestart, TestNodeRestart)."""
+    """Safety: until it hears from a leader, the node applies entries only up to its stored commit index. It writes
+    nothing (TestRawNodeRestart, TestNodeRestart).
+    """
     node = Peer("1", "1", log=[Entry(1, 1), Entry(2, 1, b"foo")], term=1, commit=1).node
 
     ready = node.ready()
@@ -50,7 +52,9 @@ def test_a_restarted_node_applies_what_it_knows_to_be_committed() -> None:
 
 
 def test_a_node_restarts_from_a_snapshot() -> None:
-    """It applies what follows it (TestRawNodeRestartFromSnapshot, TestNodeRestartFromSnapshot)."""
+    """It takes the membership from the snapshot, and applies only the later entries (paper 7;
+    TestRawNodeRestartFromSnapshot, TestNodeRestartFromSnapshot).
+    """
     storage = MemoryStorage()
     storage.install(snapshot_at(2, 1, "1", "2"))
     storage.append([Entry(3, 1, b"foo")])
@@ -75,13 +79,15 @@ def test_a_node_restarts_from_a_snapshot() -> None:
     ],
 )
 def test_an_invalid_configuration_is_refused(config: dict[str, int], reason: str) -> None:
-    """A node that could never elect or never send says so at once (etcd: Config.validate)."""
+    """Settings that could never work raise an error when the Config is created (etcd: Config.validate)."""
     with pytest.raises(ConfigurationError, match=reason):
         Config(**{"node_id": "1", **config})  # type: ignore[arg-type]
 
 
-def test_a_commit_beyond_the_log_is_a_lost_log() -> None:
-    """A disk that forgot what it had acknowledged: stop, rather than go on with a hole (commit_index_regression)."""
+def test_a_commit_index_beyond_the_log_raises_an_internal_error() -> None:
+    """Safety: a node whose disk has lost acknowledged entries stops, rather than continue without them (thesis 3.8;
+    etcd's commit_index_regression).
+    """
     with pytest.raises(InternalError, match="stored commit 3 is beyond"):
         Peer(log=terms(1, 1), term=1, commit=3)
 
@@ -93,8 +99,10 @@ def test_a_commit_beyond_the_log_is_a_lost_log() -> None:
 # -- taking a Ready ----------------------------------------------------------------------------------------------------
 
 
-def test_nothing_is_handed_out_twice() -> None:
-    """Taking a Ready is accepting it; what comes after it waits for the next (TestRawNodeConsumeReady)."""
+def test_ready_returns_each_entry_and_message_only_once() -> None:
+    """Calling ``ready`` consumes the pending work, and later work goes into the next Ready
+    (TestRawNodeConsumeReady).
+    """
     peer = Peer("1", "12")
     peer.lead()
     node = peer.node
@@ -112,8 +120,8 @@ def test_nothing_is_handed_out_twice() -> None:
     assert not node.has_ready()
 
 
-def test_reads_are_handed_out_once() -> None:
-    """TestRawNodeReadIndex."""
+def test_ready_returns_each_read_only_once() -> None:
+    """From etcd's TestRawNodeReadIndex."""
     peer = Peer("1", "1")
     peer.lead()
 
@@ -125,7 +133,9 @@ def test_reads_are_handed_out_once() -> None:
 
 
 def test_a_commit_index_alone_is_not_written() -> None:
-    """It is found again from the leader, and worth no sync; the next write brings it along (etcd: MustSync)."""
+    """Optimization: the commit index can be relearned from the leader (thesis 3.8), so it is saved with the next write
+    instead of costing a sync (etcd: MustSync).
+    """
     peer = Peer()
     peer.step(AppendEntries(to="1", sender="2", term=1, entries=tuple(terms(1))))
     peer.node.step(Heartbeat(to="1", sender="2", term=1, commit=1))
@@ -138,8 +148,7 @@ def test_a_commit_index_alone_is_not_written() -> None:
     assert 1 == peer.storage.hard_state.commit
 
 
-def test_a_commit_index_is_written_where_it_is_asked_for() -> None:
-    """Once; and not again while it is the same."""
+def test_save_commit_writes_the_commit_index_only_if_it_is_unsaved() -> None:
     peer = Peer()
     peer.step(AppendEntries(to="1", sender="2", term=1, entries=tuple(terms(1))))
     peer.step(Heartbeat(to="1", sender="2", term=1, commit=1))
@@ -154,7 +163,9 @@ def test_a_commit_index_is_written_where_it_is_asked_for() -> None:
 
 
 def test_a_commit_index_is_sent_once() -> None:
-    """With ``piggyback_commit``: by the next entries, or when it is asked for; then there is nothing more to tell."""
+    """Optimization: with ``piggyback_commit``, the index is sent either with the next entries or by ``send_commit``,
+    and is not sent again.
+    """
     for proposes in (False, True):
         peer = Peer("1", "123")
         peer.sends_commit = False
@@ -171,8 +182,10 @@ def test_a_commit_index_is_sent_once() -> None:
         assert [] == peer.take()
 
 
-def test_writes_complete_in_order() -> None:
-    """Each once, the oldest first: an acknowledgement vouches for all that was written before it."""
+def test_completing_a_write_out_of_order_or_twice_raises() -> None:
+    """Safety: an acknowledgement vouches for all earlier writes, so they must complete in the order they were
+    issued.
+    """
     node = Peer("1", "1").node
     node.campaign()
     first = node.ready().write
@@ -188,8 +201,10 @@ def test_writes_complete_in_order() -> None:
         node.persisted(first)
 
 
-def test_writes_may_be_under_way_at_once() -> None:
-    """What each has made durable counts as soon as it is done (async_storage_writes)."""
+def test_several_writes_can_be_in_flight_at_once() -> None:
+    """Optimization: the entries of each write count towards a commit as soon as it completes (thesis 10.2.1; etcd's
+    async_storage_writes).
+    """
     peer = Peer("1", "12")
     peer.lead()
     peer.lazy = True
@@ -208,9 +223,10 @@ def test_writes_may_be_under_way_at_once() -> None:
 
 
 def test_committed_entries_are_applied_only_when_locally_durable() -> None:
-    """The others are a majority; applied state is never ahead of the own log.
+    """A majority of followers can commit an entry before the leader has written it (thesis 10.2.1), but the applied
+    state is never ahead of the local log.
 
-    Upstream may apply it before (async_storage_writes_apply_nonlocally_committed).
+    etcd may apply the entry earlier (async_storage_writes_apply_nonlocally_committed).
     """
     peer = Peer("1", "123")
     peer.lead()
@@ -276,8 +292,10 @@ def test_committed_entries_are_applied_only_when_locally_durable() -> None:
         ),
     ],
 )
-def test_a_change_goes_through_the_log(made: MembershipChange, entered: Membership, left: Membership | None) -> None:
-    """As it was proposed, and takes effect where it is applied (TestRawNodeProposeAndConfChange)."""
+def test_a_membership_change_is_committed_as_proposed_and_takes_effect_when_applied(
+    made: MembershipChange, entered: Membership, left: Membership | None
+) -> None:
+    """The cases cover simple and joint changes (thesis 4.1, 4.3; TestRawNodeProposeAndConfChange)."""
     peer = Peer("1", "1")
     peer.lead()
     peer.node.propose(b"some data")
@@ -315,10 +333,9 @@ def with_records_of(expected: Membership, after: Membership) -> Membership:
     return dataclasses.replace(after, members={})
 
 
-def test_a_member_that_is_added_twice_changes_nothing() -> None:
-    """Changes nothing, and holds up no later change (TestRawNodeProposeAddDuplicateNode, TestNodeProposeAddDuplicate).
-
-    Each is an entry of its own.
+def test_adding_an_existing_member_again_changes_nothing() -> None:
+    """Each duplicate gets its own log entry, and does not block a later change (TestRawNodeProposeAddDuplicateNode,
+    TestNodeProposeAddDuplicate).
     """
     peer = Peer("1", "1")
     peer.lead()
@@ -331,8 +348,8 @@ def test_a_member_that_is_added_twice_changes_nothing() -> None:
     assert frozenset("12") == peer.raft.membership.voters
 
 
-def test_answers_of_non_members_are_ignored() -> None:
-    """Answers of who is no member change nothing, and stop nothing (etcd: ErrStepPeerNotFound)."""
+def test_responses_from_non_members_are_ignored() -> None:
+    """They do not raise an error, unlike in etcd (ErrStepPeerNotFound)."""
     peer = Peer("1", "12")
     peer.lead()
 

@@ -1,4 +1,7 @@
-"""Reads under a lease (thesis 6.4.1): fast while a majority has promised not to vote, and never by a stale clock."""
+"""Lease reads (thesis 6.4.1): the leader skips the heartbeat round while a majority has promised not to vote.
+
+The lease is an optimization, and most of these tests check that it never allows a stale read.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +70,9 @@ def three_under_lease() -> Network:
 
 
 def test_a_read_under_a_lease_is_at_the_commit_index() -> None:
-    """Whoever asks, the index covers what was committed, and no heartbeat is sent (TestReadOnlyOptionLease)."""
+    """Optimization: under a lease, a read from any node gets the leader's commit index without a heartbeat round
+    (thesis 6.4.1; TestReadOnlyOptionLease).
+    """
     network = three_under_lease()
     for number, asker in enumerate("123123"):
         for _ in range(10):
@@ -88,7 +93,9 @@ def test_a_read_under_a_lease_is_at_the_commit_index() -> None:
 
 
 def test_the_lease_needs_check_quorum() -> None:
-    """Without stickiness nobody is bound by having heard a leader."""
+    """Safety: the lease relies on leader stickiness to keep followers from voting for another node (thesis 4.2.3,
+    6.4.1).
+    """
     with pytest.raises(ConfigurationError, match="check_quorum"):
         Config(node_id="1", read_lease=True)
 
@@ -96,13 +103,17 @@ def test_the_lease_needs_check_quorum() -> None:
 # -- how long it lasts -------------------------------------------------------------------------------------------------
 
 
-def test_the_lease_is_shorter_than_the_shortest_promise() -> None:
-    """A promise of ten ticks may be nine long, as the first one may come at once, on a clock that is a tenth faster."""
+def test_the_lease_is_shorter_than_the_election_timeout() -> None:
+    """Safety: the lease allows for clock drift (thesis 6.4.1). A follower's ten ticks may last only nine, because the
+    first can come immediately, and its clock may be 10% fast.
+    """
     assert lease_ticks(10) == pytest.approx(8.1)
 
 
 def test_the_lease_counts_from_when_the_heartbeat_was_sent() -> None:
-    """However late the answers come: the promises behind them began when the heartbeat arrived, at the earliest."""
+    """Safety: a follower's promise not to vote starts when it receives the heartbeat, however late its response arrives
+    (thesis 6.4.1).
+    """
     peer = under_lease()
     peer.take()
     peer.node.set_time(5.0)
@@ -112,8 +123,10 @@ def test_the_lease_counts_from_when_the_heartbeat_was_sent() -> None:
     assert [] == read_at(peer, LEASE)
 
 
-def test_answers_after_the_end_give_no_lease() -> None:
-    """A process that was stopped between a heartbeat and its answers does not count from when it went on."""
+def test_a_response_that_arrives_after_the_lease_duration_grants_no_lease() -> None:
+    """Safety: a leader that was suspended between a heartbeat and its responses does not start the lease when it
+    resumes (thesis 6.4.1).
+    """
     peer = under_lease()
     peer.take()
 
@@ -124,7 +137,9 @@ def test_answers_after_the_end_give_no_lease() -> None:
 
 
 def test_a_paused_leader_confirms_reads_with_a_quorum() -> None:
-    """Ticks stand still while a process is stopped, time does not: the read goes by ReadIndex (tikv#964)."""
+    """Safety: ticks stop while a process is suspended, but the lease still expires, so the read falls back to ReadIndex
+    (thesis 6.4.1; tikv#964).
+    """
     peer = under_lease()
     answer(peer)
     assert [ReadState(7, 1)] == read_at(peer, 1.0)
@@ -137,8 +152,10 @@ def test_a_paused_leader_confirms_reads_with_a_quorum() -> None:
     assert 1 == len(peer.reads)
 
 
-def test_a_lease_needs_the_time_of_the_current_turn() -> None:
-    """What was told holds for one turn: a runtime that forgets it gets ReadIndex, and no stale read."""
+def test_the_lease_is_not_used_unless_the_time_was_set_since_the_last_ready() -> None:
+    """Safety: if the runtime forgets to call ``set_time``, reads fall back to ReadIndex instead of trusting an old
+    time.
+    """
     peer = under_lease()
     answer(peer)
     assert [ReadState(7, 1)] == read_at(peer, 1.0)
@@ -150,7 +167,7 @@ def test_a_lease_needs_the_time_of_the_current_turn() -> None:
 
 
 def test_a_clock_that_goes_back_is_refused() -> None:
-    """A clock that does is none to base a lease on."""
+    """Safety: a lease requires a monotonic clock."""
     peer = Peer()
     peer.node.set_time(2.0)
 
@@ -158,8 +175,10 @@ def test_a_clock_that_goes_back_is_refused() -> None:
         peer.node.set_time(1.0)
 
 
-def test_one_answer_of_three_is_a_majority_and_one_of_five_is_not() -> None:
-    """The leader counts itself."""
+def test_a_lease_needs_responses_from_a_majority_including_the_leader() -> None:
+    """Safety: a majority must acknowledge the heartbeat (thesis 6.4.1). That takes one follower in a cluster of three,
+    and two in a cluster of five.
+    """
     three_of_them, five = under_lease("123"), under_lease("12345")
     answer(three_of_them)
     answer(five)
@@ -171,8 +190,10 @@ def test_one_answer_of_three_is_a_majority_and_one_of_five_is_not() -> None:
     assert [ReadState(7, 1)] == read_at(peer, 1.0)
 
 
-def test_an_old_answer_gives_an_old_lease() -> None:
-    """Answers hand back which round they are for."""
+def test_a_response_extends_the_lease_only_from_its_own_heartbeat_round() -> None:
+    """Safety: a response echoes the round that it belongs to, so a late one is not credited to a newer heartbeat
+    (thesis 6.4.1).
+    """
     peer = under_lease()
     first = peer.raft.reads.position
     peer.take()
@@ -187,8 +208,8 @@ def test_an_old_answer_gives_an_old_lease() -> None:
     assert 6.0 + LEASE == peer.raft.lease.expires
 
 
-def test_a_lease_is_renewed_by_the_tick() -> None:
-    """Reads find one that holds as long as heartbeats are answered."""
+def test_regular_heartbeats_renew_the_lease() -> None:
+    """Optimization: the lease holds continuously as long as a majority responds to heartbeats (thesis 6.4.1)."""
     peer = under_lease()
     answer(peer)
     for now in range(1, 50):
@@ -201,8 +222,8 @@ def test_a_lease_is_renewed_by_the_tick() -> None:
 # -- what ends it ------------------------------------------------------------------------------------------------------
 
 
-def test_a_new_leader_has_no_lease() -> None:
-    """Nor does it answer at all before it has committed in its own term (thesis 6.4)."""
+def test_a_new_leader_serves_no_lease_reads_before_its_first_commit() -> None:
+    """Safety: a leader postpones reads until it has committed an entry in its own term (thesis 6.4)."""
     peer = Peer("1", "123", read_lease=True)
     peer.raft.leader_contact_elapsed = ELECTION_TICKS
     peer.lead(acknowledged=False)
@@ -214,8 +235,10 @@ def test_a_new_leader_has_no_lease() -> None:
     assert 1 == len(peer.raft.reads.postponed)
 
 
-def test_a_transfer_ends_the_lease_for_the_term() -> None:
-    """Votes for the successor break the promise, whenever the request arrives, though the transfer is given up."""
+def test_a_transfer_disables_the_lease_for_the_rest_of_the_term() -> None:
+    """Safety: followers vote for the successor despite their promise (thesis 6.4.1). Its request may arrive at any
+    time, even after the transfer has been cancelled.
+    """
     peer = under_lease()
     answer(peer)
     peer.take()
@@ -230,8 +253,10 @@ def test_a_transfer_ends_the_lease_for_the_term() -> None:
     assert [] == read_at(peer, 2.0 * ELECTION_TICKS)
 
 
-def test_a_new_leadership_has_a_lease_of_its_own() -> None:
-    """What ended the last one, and the rounds that it sent, are of that one: the first answer of the new one counts."""
+def test_a_reelected_leader_starts_with_a_fresh_lease() -> None:
+    """Neither a transfer nor unanswered heartbeat rounds from its earlier term affect the new lease, which starts with
+    the first confirmed round.
+    """
     peer = under_lease()
     answer(peer)
     peer.node.transfer_leadership("2")
@@ -252,7 +277,9 @@ def test_a_new_leadership_has_a_lease_of_its_own() -> None:
 
 
 def test_a_change_of_the_voters_revokes_the_lease() -> None:
-    """Who promised may be no majority of the new voters; the next round counts again."""
+    """Safety: the nodes that promised not to vote may not be a majority of the new voters. The next confirmed round
+    restores the lease.
+    """
     peer = under_lease()
     answer(peer)
     peer.node.set_time(1.0)
@@ -271,8 +298,10 @@ def test_a_change_of_the_voters_revokes_the_lease() -> None:
 
 
 @pytest.mark.parametrize("pre_vote", [False, True])
-def test_the_promise_outlives_a_restart(pre_vote: bool) -> None:
-    """A member that has started does not know whom it answered before: it votes for nobody for an election timeout."""
+def test_a_restarted_node_ignores_vote_requests_for_an_election_timeout(pre_vote: bool) -> None:
+    """Safety: the node may have responded to a heartbeat just before it restarted, so a leader's lease may depend on
+    it.
+    """
     peer = Peer(term=1, read_lease=True)
     request = RequestVote(to="1", sender="3", term=2, last_index=9, last_term=1, pre_vote=pre_vote)
     peer.raft.randomized_election_ticks = 2 * ELECTION_TICKS
@@ -284,8 +313,8 @@ def test_the_promise_outlives_a_restart(pre_vote: bool) -> None:
     assert [RequestVoteResponse(to="3", sender="1", term=2, pre_vote=pre_vote)] == peer.step(request)
 
 
-def test_the_promise_outlives_a_newer_term() -> None:
-    """A term heard of elsewhere makes a member forget its leader, and not what it has promised."""
+def test_the_promise_not_to_vote_survives_a_term_change() -> None:
+    """Safety: a node that adopts a higher term forgets its leader, but that leader may still hold a lease."""
     peer = Peer(term=1, read_lease=True)
     peer.tick(ELECTION_TICKS - 1)
     peer.step(Heartbeat(to="1", sender="2", term=1, read_position=4))
@@ -296,8 +325,10 @@ def test_the_promise_outlives_a_newer_term() -> None:
     assert [] == peer.step(RequestVote(to="1", sender="3", term=3, last_index=9, last_term=1, pre_vote=True))
 
 
-def test_a_node_bound_by_a_promise_refuses_to_campaign() -> None:
-    """The own vote is promised as well; the leader's request is another matter."""
+def test_a_node_that_promised_not_to_vote_campaigns_only_for_a_transfer() -> None:
+    """Safety: the promise behind the lease also covers the node's vote for itself, unless the leader sends
+    TimeoutNow.
+    """
     peer = Peer(term=1, read_lease=True)
     peer.step(Heartbeat(to="1", sender="2", term=1))
 
@@ -309,7 +340,9 @@ def test_a_node_bound_by_a_promise_refuses_to_campaign() -> None:
 
 
 def test_no_leader_is_elected_while_a_lease_lasts() -> None:
-    """A leader that is cut off right after its heartbeats were answered serves no read once another could write."""
+    """Safety: a partitioned leader's lease expires before another leader can be elected, even with clock drift (thesis
+    6.4.1).
+    """
     network = three_under_lease()
     network.isolate("1")
     ticks = 0
@@ -324,8 +357,8 @@ def test_no_leader_is_elected_while_a_lease_lasts() -> None:
     assert [] == read_at(network["1"], (ticks - 1) * 0.9)
 
 
-def test_a_read_of_a_follower_under_lease() -> None:
-    """The leader's lease serves whoever asks it."""
+def test_a_forwarded_read_is_answered_immediately_under_the_lease() -> None:
+    """Optimization: the leader's lease also serves the reads of followers (thesis 6.4, 6.4.1)."""
     peer = under_lease()
     answer(peer)
     peer.node.set_time(1.0)
@@ -335,8 +368,8 @@ def test_a_read_of_a_follower_under_lease() -> None:
     )
 
 
-def test_rounds_are_bounded() -> None:
-    """Rounds that nobody answers are forgotten, the oldest first: the lease only gets shorter."""
+def test_the_number_of_unconfirmed_heartbeat_rounds_is_bounded() -> None:
+    """The oldest rounds are dropped first, which can only shorten the lease."""
     lease = ReadLease(ELECTION_TICKS)
     for position in range(1, 10 * ROUNDS_MAX):
         lease.sent(position, float(position))

@@ -1,6 +1,6 @@
-"""Linearizable reads (ReadIndex, thesis 6.4): etcd-io/raft's raft_test and node_test on reads.
+"""Linearizable reads with ReadIndex (thesis 6.4). Many cases come from etcd-io/raft's raft_test and node_test.
 
-Reads under a lease (ReadOnlyOptionLease) are in test_read_lease.py.
+Lease reads (etcd's ReadOnlyOptionLease) are in test_read_lease.py.
 """
 
 from __future__ import annotations
@@ -31,19 +31,23 @@ def read_in_rounds(network: Network, requesters: str) -> None:
 
 
 def test_a_read_is_at_the_commit_index() -> None:
-    """Whoever asks, the index covers what was committed when it asked (TestReadOnlyOptionSafe)."""
+    """Safety: on any node, the read index covers everything that was committed when the read started (thesis 6.4;
+    TestReadOnlyOptionSafe).
+    """
     read_in_rounds(three(), "123123")
 
 
-def test_a_learner_reads_too() -> None:
-    """A learner asks like any other, and its answers to heartbeats are not needed (TestReadOnlyWithLearner)."""
+def test_a_learner_can_request_a_read_index() -> None:
+    """A learner gets the index from the leader, like any follower (thesis 6.4; TestReadOnlyWithLearner)."""
     membership = Membership(voters=frozenset("1"), learners=frozenset("2"))
 
     read_in_rounds(Network({node_id: Peer(node_id, membership) for node_id in "12"}), "1212")
 
 
 def test_a_single_voter_reads_at_once() -> None:
-    """Nobody else can have been elected: no heartbeat is needed."""
+    """Optimization: a sole voter is a majority, so it needs no heartbeat round to confirm its leadership
+    (thesis 6.4).
+    """
     peer = Peer("1", "1")
     peer.lead()
 
@@ -53,8 +57,10 @@ def test_a_single_voter_reads_at_once() -> None:
     assert [ReadState(7, 1)] == peer.reads
 
 
-def test_a_new_leader_postpones_reads() -> None:
-    """It does not know what is committed before it commits in its own term (TestReadOnlyForNewLeader, etcd#7331)."""
+def test_a_new_leader_postpones_reads_until_it_commits_in_its_term() -> None:
+    """Safety: until then, its commit index may be behind an earlier leader's (thesis 6.4; TestReadOnlyForNewLeader,
+    etcd#7331).
+    """
     compacted = [storage_with(terms(1, 1), term=1, commit=2, compacted=2) for _ in range(2)]
     network = Network(
         {
@@ -80,8 +86,8 @@ def test_a_new_leader_postpones_reads() -> None:
     assert ReadState(8, 4) == network["1"].reads[-1]
 
 
-def test_a_postponed_read_needs_a_majority_and_no_more() -> None:
-    """The leader itself is part of it: one of three may be away."""
+def test_a_postponed_read_is_confirmed_by_a_majority_including_the_leader() -> None:
+    """Liveness: the read succeeds while one of three nodes is unreachable (thesis 6.4)."""
     network = three()
     network.isolate("3")
     network.hold(AppendEntries)
@@ -95,8 +101,10 @@ def test_a_postponed_read_needs_a_majority_and_no_more() -> None:
     assert [ReadState(7, 1)] == network["1"].reads
 
 
-def test_old_answers_do_not_confirm_new_reads() -> None:
-    """A stale leader must not serve a read on answers to heartbeats sent before it (TestReadOnlyDuplicateRequest)."""
+def test_responses_to_earlier_heartbeats_do_not_confirm_a_new_read() -> None:
+    """Safety: only a heartbeat sent after the read arrived proves that the leader has not been deposed (thesis 6.4;
+    TestReadOnlyDuplicateRequest).
+    """
     network = three()
     network.campaign("1")
     network.hold(HeartbeatResponse)
@@ -117,8 +125,8 @@ def test_old_answers_do_not_confirm_new_reads() -> None:
     assert ReadState(65, 1) in network["2"].reads
 
 
-def test_confirmed_reads_are_forgotten() -> None:
-    """What a quorum has confirmed takes no memory (TestRaftFreesReadOnlyMem)."""
+def test_confirmed_reads_are_removed_from_the_queue() -> None:
+    """From etcd's TestRaftFreesReadOnlyMem."""
     peer = Peer("1", "12")
     peer.lead()
 
@@ -130,8 +138,10 @@ def test_confirmed_reads_are_forgotten() -> None:
     assert not peer.raft.reads.pending
 
 
-def test_an_old_leader_passes_reads_on() -> None:
-    """Reads carry no term, and keep who asked first (TestNodeReadIndexToOldLeader)."""
+def test_a_former_leader_forwards_reads_to_the_new_leader() -> None:
+    """Liveness: a read request carries no term and keeps its original sender, so it survives a change of leader
+    (TestNodeReadIndexToOldLeader).
+    """
     network = three()
     network.campaign("1")
     asked = []
@@ -151,7 +161,7 @@ def test_an_old_leader_passes_reads_on() -> None:
 
 
 def test_without_a_leader_a_read_is_refused() -> None:
-    """A follower without a leader says so, and drops what others ask of it."""
+    """``read_index`` returns False, and reads forwarded by other nodes are dropped."""
     peer = Peer()
 
     assert not peer.node.read_index(7)
@@ -159,7 +169,7 @@ def test_without_a_leader_a_read_is_refused() -> None:
 
 
 def test_a_read_is_forwarded_a_limited_number_of_times() -> None:
-    """Two that take each other for the leader pass a read on only a few times."""
+    """Two nodes that each believe the other to be the leader do not forward a read forever."""
     network = net(FRESH, FRESH, FRESH)
     network["1"].raft.become_follower(1, "2")
     network["2"].raft.become_follower(1, "1")
@@ -169,8 +179,8 @@ def test_a_read_is_forwarded_a_limited_number_of_times() -> None:
     assert READ_HOPS_MAX == len(only(network.sent, ReadIndex))
 
 
-def test_reads_of_a_lost_leadership_are_forgotten() -> None:
-    """A new leadership begins with an empty queue: old positions must not confirm its reads."""
+def test_a_leader_that_steps_down_discards_its_read_queue() -> None:
+    """Safety: acknowledgements from an earlier term must not confirm reads if the node becomes leader again."""
     peer = Peer("1", "12")
     peer.lead()
     peer.step(ReadIndex(to="1", sender="2", context=7))
@@ -184,8 +194,12 @@ def test_reads_of_a_lost_leadership_are_forgotten() -> None:
     ("acknowledged", "confirmed"),
     [({"b": 0}, []), ({"b": 1}, ["x"]), ({"b": 2}, ["x", "y"]), ({"b": 2, "c": 1}, ["x", "y"])],
 )
-def test_the_queue_confirms_in_order(acknowledged: dict[str, int], confirmed: list[str]) -> None:
-    """A position confirms itself and all before it, once (two of a, b and c; a is the leader)."""
+def test_confirming_a_position_releases_all_reads_up_to_it_once(
+    acknowledged: dict[str, int], confirmed: list[str]
+) -> None:
+    """Optimization: one heartbeat round confirms all earlier reads (thesis 6.4). The voters are a, b and c, and a is
+    the leader.
+    """
     queue = ReadQueue()
     for requester in "xyz":
         queue.acknowledge("a", queue.add(10, requester, 0))

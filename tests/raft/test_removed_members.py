@@ -1,4 +1,4 @@
-"""Who goes, the leader among them, and what the others have to learn of it (thesis 4.2.2)."""
+"""Removing members, including the leader (thesis 4.2.2), and how the other nodes learn that a removal is committed."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ FOLLOWER, CANDIDATE, LEADER = Role.FOLLOWER, Role.CANDIDATE, Role.LEADER
 
 
 def test_a_removed_member_learns_of_its_removal() -> None:
-    """With the commit of its removal: nobody tells it later. By a heartbeat when its window is full, and then no more
-    than it is known to have.
+    """The leader sends the commit index as it applies the removal, because it sends that member nothing afterwards. If
+    replication is paused, it uses a heartbeat, whose commit index is capped at the match index.
     """
     for paused, match, commit in ((False, 2, 2), (True, 2, 2), (True, 1, 1)):
         peer = Peer("1", "123")
@@ -45,8 +45,8 @@ def test_a_removed_member_learns_of_its_removal() -> None:
         assert "3" not in peer.raft.tracker.progress
 
 
-def test_a_candidate_that_is_removed_gives_up() -> None:
-    """It would count votes of a configuration in which it has none."""
+def test_a_candidate_that_applies_its_own_removal_becomes_a_follower() -> None:
+    """Otherwise, it would count votes in a configuration in which it is not a voter."""
     peer = Peer("1", "123", log=[entry_of(change("r1"))], term=1)
     peer.become_candidate()
     assert CANDIDATE is peer.raft.role
@@ -61,8 +61,10 @@ def test_a_candidate_that_is_removed_gives_up() -> None:
 
 
 @pytest.mark.parametrize("transition", [Transition.AUTO, Transition.JOINT_IMPLICIT])
-def test_a_leader_that_is_removed_hands_over(transition: Transition) -> None:
-    """It passes on that the change is committed, and has another campaign at once (thesis 4.2.2)."""
+def test_a_removed_leader_transfers_leadership(transition: Transition) -> None:
+    """Liveness: the leader tells the others that its removal is committed, and has one of them campaign immediately
+    (thesis 4.2.2).
+    """
     network = three()
     network.campaign("1")
     network["1"].node.propose_membership(change("r1", transition))
@@ -76,8 +78,10 @@ def test_a_leader_that_is_removed_hands_over(transition: Transition) -> None:
     assert not elections.promotable(network["1"].raft)
 
 
-def test_a_leader_that_is_demoted_hands_over() -> None:
-    """A learner does not lead."""
+def test_a_demoted_leader_transfers_leadership() -> None:
+    """Liveness: a leader that is no longer a voter steps down (thesis 4.2.2), and then receives entries as a
+    learner.
+    """
     network = three()
     network.campaign("1")
     network["1"].node.propose_membership(change("l1"))
@@ -90,8 +94,10 @@ def test_a_leader_that_is_demoted_hands_over() -> None:
     assert [[b"x"]] * 3 == [[entry.data for entry in peer.applied if entry.data == b"x"] for peer in network]
 
 
-def test_a_removed_leader_commits_without_itself() -> None:
-    """It serves until the successor has everything: its own acknowledgement does not count (thesis 4.2.2)."""
+def test_a_removed_leader_does_not_count_itself_in_the_majority() -> None:
+    """Safety: the leader keeps replicating until its successor has caught up, but only the remaining voters can commit
+    an entry (thesis 4.2.2).
+    """
     peer = Peer("1", "123")
     peer.lead()
     index = peer.node.propose_membership(change("r1"))
@@ -112,8 +118,10 @@ def test_a_removed_leader_commits_without_itself() -> None:
 
 
 @pytest.mark.parametrize("piggyback_commit", [False, True])
-def test_a_removed_leader_asks_again_until_its_time_is_up(piggyback_commit: bool) -> None:
-    """The successor may not have applied the removal yet, and so not campaign; after a timeout it steps down anyway."""
+def test_a_removed_leader_resends_timeout_now_until_the_election_timeout(piggyback_commit: bool) -> None:
+    """Liveness: the successor ignores TimeoutNow until it has applied the removal. After an election timeout, the
+    leader steps down regardless (thesis 3.10, 4.2.2).
+    """
     peer = Peer("1", "12", piggyback_commit=piggyback_commit)
     peer.sends_commit = False
     peer.lead()
@@ -131,8 +139,10 @@ def test_a_removed_leader_asks_again_until_its_time_is_up(piggyback_commit: bool
     assert [] == peer.tick(100)
 
 
-def test_a_change_counts_when_the_leader_has_it_on_disk():
-    """Who is removed ends as soon as it hears of it. A leader that lost power then would wait for its vote for ever."""
+def test_a_change_takes_effect_only_after_the_leader_saves_the_commit_index():
+    """Liveness: a removed member shuts down as soon as it learns of the commit. A leader that lost the commit index in
+    a power failure would then wait forever for that member's vote.
+    """
     network = Network({node_id: Peer(node_id, "12") for node_id in "12"})
     network.campaign("1")
     leader = network["1"]
@@ -152,10 +162,12 @@ def test_a_change_counts_when_the_leader_has_it_on_disk():
 # -- what votes tell ---------------------------------------------------------------------------------------------------
 
 
-def test_a_removed_node_does_not_hold_up_the_others() -> None:
-    """It alone knows that it is removed, and its log is longer: it does not campaign, nor grant its vote.
+def test_a_removed_node_with_a_longer_log_does_not_block_elections() -> None:
+    """Liveness: the removed node is the only one that knows its removal is committed, and it neither campaigns nor
+    grants its vote.
 
-    With its refusal it tells what is committed, so that its vote is not needed any more (raft-rs: commit by vote).
+    Its rejection carries the commit index, so the candidate learns that it no longer needs that vote (raft-rs: commit
+    by vote).
     """
     network = Network({node_id: Peer(node_id, "12") for node_id in "12"})
     network.campaign("1")
@@ -189,7 +201,9 @@ def test_a_removed_node_does_not_hold_up_the_others() -> None:
     ],
 )
 def test_vote_messages_carry_the_commit_index(commit: int, commit_term: int, committed: int) -> None:
-    """A voter that refuses learns from the candidate, as that from its refusal: whatever the own log has as well."""
+    """Liveness: a voter that rejects a candidate adopts the candidate's commit index, and vice versa. For safety, each
+    does so only if its own log has the same entry.
+    """
     request = RequestVote(to="1", sender="2", term=1, commit=commit, commit_term=commit_term)
     voter = Peer(log=terms(1, 1, 1), term=1, commit=1)
     [refusal] = only(voter.step(request), RequestVoteResponse)
@@ -202,7 +216,9 @@ def test_vote_messages_carry_the_commit_index(commit: int, commit_term: int, com
 
 
 def test_a_granted_vote_carries_the_commit_index():
-    """Both old voters are replaced, and one is gone for good: only the other knows that neither is needed any more."""
+    """Liveness: both old voters were replaced, and one is gone for good. Only the other knows that the cluster has left
+    the joint configuration, so the new voters must learn this from its vote.
+    """
     joint = Membership(voters=frozenset("34"), outgoing=frozenset("12"))
     log = [*terms(1), entry_of(MembershipChange(), index=2)]
     removed = Peer("2", joint, log=log, term=1, commit=2)
@@ -223,7 +239,9 @@ def test_a_granted_vote_carries_the_commit_index():
 
 @pytest.mark.parametrize("removed", ["2", "23"])
 def test_remaining_members_restart_without_the_removed_ones(removed: str) -> None:
-    """Once a change is applied its commit is on disk, too: a restart knows it, and needs no vote of who is gone."""
+    """Liveness: the commit index is on disk once a change is applied, so a restarted node does not need votes from
+    removed members.
+    """
     members = "1" + removed
     network = Network({node_id: Peer(node_id, members) for node_id in members})
     network.campaign("1")

@@ -1,4 +1,4 @@
-"""How entries get into all logs: etcd-io/raft's raft_test, the tables of replication."""
+"""Log replication (paper 5.3). Many cases come from etcd-io/raft's raft_test."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SOME = b"somedata"
 
 
 def test_a_proposal_is_replicated() -> None:
-    """A proposal is committed and applied everywhere (TestLogReplication, first row)."""
+    """Liveness: a proposal is committed and applied on every node (paper 5.3; TestLogReplication, first row)."""
     network = three()
     network.campaign("1")
 
@@ -38,7 +38,9 @@ def test_a_proposal_is_replicated() -> None:
 
 
 def test_proposals_of_two_leaders_are_replicated() -> None:
-    """They are applied everywhere in the order of their commits (TestLogReplication, second row)."""
+    """Safety: every node applies the same entries in the same order across a change of leader (paper 5.4.3;
+    TestLogReplication, second row).
+    """
     network = three()
     network.campaign("1")
     network.propose("1", b"one")
@@ -50,7 +52,9 @@ def test_proposals_of_two_leaders_are_replicated() -> None:
 
 
 def test_messages_of_an_old_leader_are_ignored() -> None:
-    """A late append of an older term changes no log (TestOldMessages, camunda#5360)."""
+    """Safety: a delayed append from an older term does not change any log (paper 5.1; TestOldMessages,
+    camunda#5360).
+    """
     network = three()
     for campaigner in "121":
         network.expire_leader_lease()
@@ -75,7 +79,9 @@ def test_messages_of_an_old_leader_are_ignored() -> None:
     ],
 )
 def test_a_proposal_needs_a_majority(peers: list[dict[str, Any] | None], committed: bool) -> None:
-    """With one it reaches all live nodes; without one nobody leads, and it is refused (TestProposal)."""
+    """Safety and liveness: with a majority, a proposal is committed on all reachable nodes. Without one, there is no
+    leader, and the proposal is refused (paper 5.2, 5.3; TestProposal).
+    """
     network = net(*peers)
     network.settle(*network["1"].become_candidate())
 
@@ -92,10 +98,10 @@ def test_a_proposal_needs_a_majority(peers: list[dict[str, Any] | None], committ
 
 
 def test_a_follower_refuses_proposals() -> None:
-    """Upstream's follower forwards a proposal (TestProposalByProxy); here that is the peer's work.
+    """In etcd, the follower forwards the proposal (TestProposalByProxy). Here, the peer runtime does the forwarding.
 
-    The core refuses at once, so that a proposal is never dropped silently (etcd#8975) and the peer, which forwards
-    whole batches and hears explicit refusals, knows whether it was taken.
+    The core refuses immediately, so a proposal is never dropped silently (etcd#8975). The runtime forwards whole
+    batches and receives explicit refusals, so it knows whether a batch was accepted.
     """
     network = three()
     network.campaign("1")
@@ -125,7 +131,11 @@ def test_a_follower_refuses_proposals() -> None:
 def test_an_append_is_checked_against_the_previous_entry(
     previous: tuple[int, int], entries: list[Entry], commit: int, rejected: bool, last: int, committed: int
 ) -> None:
-    """Own log L[1,2], term 2 (5.3, figure 2; TestHandleMsgApp). previous = (term, index)."""
+    """Safety: a follower rejects an append whose previous entry does not match, truncates on a conflict, and commits no
+    further than the last new entry (paper 5.3, figure 2; TestHandleMsgApp).
+
+    The follower is in term 2, and its log has the terms [1, 2]. ``previous`` is (term, index).
+    """
     peer = Peer(log=terms(1, 2), term=2)
     term, index = previous
 
@@ -151,7 +161,9 @@ def test_an_append_is_checked_against_the_previous_entry(
 @pytest.mark.parametrize("role", [Role.FOLLOWER, Role.CANDIDATE, Role.LEADER])
 @pytest.mark.parametrize("shipped", [True, False], ids=["shipped", "plain"])
 def test_messages_of_an_old_term_have_no_effect(role: Role, shipped: bool) -> None:
-    """Whatever they say, and whoever they reach (TestStepIgnoreOldTermMsg; 5.1)."""
+    """Safety: a message with a stale term does not change a node's state, whatever its type and the node's role (paper
+    5.1; TestStepIgnoreOldTermMsg).
+    """
     peer = Peer(log=terms(1), term=1, pre_vote=shipped, check_quorum=shipped)
     if role is not Role.FOLLOWER:
         peer.become_candidate()
@@ -178,7 +190,9 @@ def test_messages_of_an_old_term_have_no_effect(role: Role, shipped: bool) -> No
 
 
 def test_a_late_append_does_not_shorten_the_log() -> None:
-    """A message that was overtaken by a longer one takes nothing back (akka-raft#66, PySyncObj)."""
+    """Safety: a follower truncates its log only on a conflict, so a reordered append cannot delete acknowledged entries
+    (paper 5.5, figure 2; akka-raft#66; a bug in PySyncObj).
+    """
     peer = Peer()
     entries = tuple(terms(1, 1, 1))
     peer.step(AppendEntries(to="1", sender="2", term=1, entries=entries))
@@ -189,8 +203,10 @@ def test_a_late_append_does_not_shorten_the_log() -> None:
     assert [1, 1, 1] == peer.terms
 
 
-def test_a_late_acknowledgement_takes_nothing_back() -> None:
-    """What a follower is known to have only grows, and so does the commit index (PySyncObj#166, #167)."""
+def test_a_late_acknowledgement_lowers_neither_the_match_nor_the_commit_index() -> None:
+    """Safety: both indexes increase monotonically, even if responses are reordered (paper, figure 2; PySyncObj#166,
+    PySyncObj#167).
+    """
     peer = Peer()
     peer.lead()
     for _ in range(3):
@@ -204,7 +220,7 @@ def test_a_late_acknowledgement_takes_nothing_back() -> None:
 
 
 def test_an_append_below_the_commit_index_is_answered_with_that_index() -> None:
-    """An append below the commit index is answered with that, also when it is compacted here (RedisLabs/raft#49)."""
+    """Liveness: the follower does so even if it has compacted the previous entry (RedisLabs/raft#49)."""
     peer = Peer()
     entries = tuple(terms(1, 1, 1, 1))
     peer.step(AppendEntries(to="1", sender="2", term=1, entries=entries, commit=3))
@@ -217,7 +233,9 @@ def test_an_append_below_the_commit_index_is_answered_with_that_index() -> None:
 
 
 def test_a_lost_message_is_sent_again_without_proposals() -> None:
-    """An idle leader brings a follower up to date by heartbeats alone (etcd#13951)."""
+    """Liveness: the leader retries until every follower has all entries (paper 5.3). When it is idle, heartbeats are
+    enough to trigger the retry (etcd#13951).
+    """
     network = three()
     network.campaign("1")
     network.isolate("3")
@@ -238,8 +256,12 @@ def test_a_lost_message_is_sent_again_without_proposals() -> None:
         pytest.param(terms(1, 1, 1, 1, 1, 5, 5, 5, 5), terms(1, 1), id="the follower is shorter"),
     ],
 )
-def test_diverging_logs_meet_in_one_rejection(leader_log: list[Entry], follower_log: list[Entry]) -> None:
-    """Both sides skip what cannot match, a whole term at a time (5.3, at its end; TestFastLogRejection)."""
+def test_one_rejection_is_enough_to_find_where_the_logs_diverge(
+    leader_log: list[Entry], follower_log: list[Entry]
+) -> None:
+    """Optimization: both sides skip entries that cannot match, a whole term at a time (paper 5.3;
+    TestFastLogRejection).
+    """
     network = net({"log": leader_log, "term": 5}, {"log": follower_log, "term": 5}, HOLE)
     network.campaign("1")
     network.settle(RequestVoteResponse(to="1", sender="3", term=6))
@@ -248,8 +270,10 @@ def test_diverging_logs_meet_in_one_rejection(leader_log: list[Entry], follower_
     assert network["1"].log == network["2"].log
 
 
-def test_a_conflict_with_the_last_committed_entry_is_a_bug() -> None:
-    """Committed entries are never replaced, up to the last one: two histories cannot both be kept."""
+def test_a_conflict_with_a_committed_entry_raises_an_internal_error() -> None:
+    """Safety: a committed entry is never replaced (paper 5.4), including the one at the commit index. A conflict means
+    that the logs have diverged.
+    """
     for index in (2, 3):
         peer = Peer(log=terms(1, 1, 1), term=1, commit=3)
         with pytest.raises(InternalError, match=f"entry {index} that differs from the one committed"):
@@ -266,7 +290,9 @@ def test_a_conflict_with_the_last_committed_entry_is_a_bug() -> None:
 
 
 def test_all_logs_of_figure_7_converge() -> None:
-    """The leader finds where each of them parts from its own, in one probe or two (5.3; probe_and_replicate)."""
+    """Safety and liveness: every follower ends up with the leader's log, after at most one rejected probe (paper 5.3,
+    figure 7; etcd's probe_and_replicate).
+    """
     logs = [
         terms(1, 1, 1, 4, 4, 5, 5, 6, 6, 6),
         terms(1, 1, 1, 4, 4, 5, 5, 6, 6),
@@ -289,8 +315,8 @@ def test_all_logs_of_figure_7_converge() -> None:
     assert {"2": 1, "3": 1, "5": 1, "6": 1, "7": 1} == refusals
 
 
-def test_a_second_leader_of_the_term_is_a_bug() -> None:
-    """Election safety is broken already when two leaders send in one term: stop (5.2)."""
+def test_a_second_leader_in_the_same_term_raises_an_internal_error() -> None:
+    """Safety: there is at most one leader per term (paper 5.2), so a node that hears from a second one stops."""
     peer = Peer()
     peer.step(AppendEntries(to="1", sender="2", term=1))
     with pytest.raises(InternalError, match="two leaders in term 1"):
@@ -302,8 +328,10 @@ def test_a_second_leader_of_the_term_is_a_bug() -> None:
         peer.step(AppendEntries(to="1", sender="2", term=1))
 
 
-def test_a_restarted_node_goes_on_with_its_log() -> None:
-    """Term, vote, log and commit index come from storage, and applying begins where the state machine says."""
+def test_a_restarted_node_recovers_its_state_from_storage() -> None:
+    """Safety: the term, vote and log survive a restart (paper, figure 2; thesis 3.8). Entries that the state machine
+    has already applied are not applied again.
+    """
     network = three()
     network.campaign("1")
     network.propose("1", SOME)

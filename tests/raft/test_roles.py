@@ -1,4 +1,4 @@
-"""The table of transitions: etcd-io/raft's TestStateTransition."""
+"""The table of role transitions (paper 5.1, figure 4; thesis 9.6), tested as in etcd-io/raft's TestStateTransition."""
 
 from __future__ import annotations
 
@@ -50,7 +50,9 @@ BECOME: dict[Role, Callable[[Raft, int], None]] = {
 def test_only_valid_role_transitions_are_allowed(
     before: Role, after: Role, term: int | None, leader: str | None
 ) -> None:
-    """A node in role ``before``, set by hand in term 0, becomes ``after``, or the step is refused as a bug."""
+    """Safety: a transition that Raft does not allow raises InternalError (paper 5.1, figure 4; thesis 9.6). The test
+    sets the role ``before`` directly, in term 0.
+    """
     pre_vote = (before, after) != (CANDIDATE, CANDIDATE)  # this transition occurs only without pre-vote
     raft = Peer("1", "1", pre_vote=pre_vote).raft
     raft.role = before
@@ -66,7 +68,7 @@ def test_only_valid_role_transitions_are_allowed(
 
 
 def test_the_term_never_goes_back() -> None:
-    """A role is never entered in an older term (nebula#2405)."""
+    """Safety: a node's term increases monotonically (paper 5.1; nebula#2405)."""
     raft = Peer(term=3).raft
 
     with pytest.raises(InternalError, match="go back"):
@@ -87,8 +89,8 @@ def rendered() -> str:
     return "\n".join([MARKER, "", "| From | To | When |", "|---|---|---|", *rows, ""])
 
 
-def test_the_docs_show_the_table() -> None:
-    """The page shows what the core does, because both come from one table."""
+def test_the_docs_show_the_current_transition_table() -> None:
+    """The table in docs/architecture.md is generated from ``TRANSITIONS``."""
     if os.environ.get("REPLIKV_REWRITE"):
         PAGE.write_text(PAGE.read_text("utf-8").partition(MARKER)[0] + rendered(), "utf-8")
 
@@ -108,7 +110,7 @@ def test_the_table_lists_exactly_the_transitions_that_occur(monkeypatch: pytest.
 
 
 def test_each_role_can_be_left_and_reached() -> None:
-    """No role is a dead end, and following is always a way out."""
+    """Every role is reachable from another one, and can change to follower."""
     assert set(Role) == set(TRANSITIONS)
     for role in Role:
         assert FOLLOWER in TRANSITIONS[role]

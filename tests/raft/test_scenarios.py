@@ -1,4 +1,6 @@
-"""The stories in ``scenarios/``: each comes out as it is written. ``REPLIKV_REWRITE=1`` writes down how it does."""
+"""Each scenario in ``scenarios/`` must produce its recorded transcript. ``REPLIKV_REWRITE=1`` updates the
+transcripts.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,6 @@ SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 @pytest.mark.parametrize("path", SCENARIOS, ids=[path.stem for path in SCENARIOS])
 def test_a_scenario_matches_its_transcript(path: Path) -> None:
-    """The same commands have the same outcome, line by line."""
     written = path.read_text()
 
     comes_out = told(written)
@@ -24,13 +25,13 @@ def test_a_scenario_matches_its_transcript(path: Path) -> None:
         assert written == comes_out
 
 
-def test_a_differing_transcript_is_detected() -> None:
-    """The outcome is compared, and not only played."""
+def test_a_transcript_is_generated_from_the_commands_alone() -> None:
+    """The recorded output is replaced by the actual output, so comparing the two reveals any difference."""
     assert told("> cluster 1\nnothing\n") == told("> cluster 1\nsomething else\n")
     assert "1 is leader in term 1" in told("> cluster 1\n\n> campaign 1\n")
 
 
-def test_a_scenario_needs_empty_lines() -> None:
-    """Else a command would be taken for an outcome, and never be done."""
+def test_commands_in_a_scenario_must_be_separated_by_blank_lines() -> None:
+    """Otherwise, a command would be mistaken for output and never run."""
     with pytest.raises(ValueError, match="an empty line is missing"):
         told("> cluster 1\n> campaign 1\n")

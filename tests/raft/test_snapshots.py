@@ -1,4 +1,7 @@
-"""Snapshots instead of entries that are gone (paper, section 7): etcd-io/raft's raft_test and raft_snap_test."""
+"""Sending and installing snapshots in place of compacted entries (paper 7).
+
+Many cases come from etcd-io/raft's raft_test and raft_snap_test.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,9 @@ def leader_with_snapshot(snapshot: SnapshotMetadata = TESTED) -> tuple[Peer, Pro
 
 
 def test_a_snapshot_replaces_the_log() -> None:
-    """It takes the place of the log, and brings its members; the same again is no news (TestRestore)."""
+    """Safety: a follower discards its log and takes the snapshot's membership (paper 7; TestRestore). It ignores a
+    duplicate, and does not campaign until the snapshot is durable.
+    """
     peer = Peer("1", "12")
     snapshot = snapshot_at(11, 11, "1", "2", "3")
 
@@ -98,8 +103,12 @@ def test_a_snapshot_replaces_the_log() -> None:
         ),
     ],
 )
-def test_restore_brings_the_members(node_id: str, before: Membership, snapshot: SnapshotMetadata, voting: bool) -> None:
-    """Whatever the node was before, it is what the snapshot says."""
+def test_restoring_a_snapshot_adopts_its_membership(
+    node_id: str, before: Membership, snapshot: SnapshotMetadata, voting: bool
+) -> None:
+    """Safety: a snapshot includes the configuration as of its last index (paper 7), which determines whether the node
+    is a voter or a learner.
+    """
     peer = Peer(node_id, before)
 
     assert peer.raft.restore(snapshot)
@@ -112,8 +121,8 @@ def test_restore_brings_the_members(node_id: str, before: Membership, snapshot: 
     assert voting is not peer.raft.tracker.progress[node_id].is_learner
 
 
-def test_a_snapshot_without_the_receiver_is_refused() -> None:
-    """It was meant for somebody else, or made before the node was added (etcd: the safeguard in restore)."""
+def test_a_snapshot_that_does_not_list_the_receiver_is_refused() -> None:
+    """It was meant for another node, or taken before this one was added. etcd's ``restore`` has the same safeguard."""
     peer = Peer("3", "123", log=terms(1), term=1)
 
     sent = peer.step(InstallSnapshot(to="3", sender="1", term=1, snapshot=snapshot_at(11, 1, "1", "2")))
@@ -123,7 +132,9 @@ def test_a_snapshot_without_the_receiver_is_refused() -> None:
 
 
 def test_a_snapshot_covered_by_the_log_is_not_installed() -> None:
-    """An older one is no news; one that matches the log moves the commit index (TestRestoreIgnoreSnapshot)."""
+    """Safety: a follower keeps the entries that follow a snapshot of a prefix of its log (paper 7;
+    TestRestoreIgnoreSnapshot). Such a snapshot can only advance the commit index.
+    """
     peer = Peer("1", "12", log=terms(1, 1, 1), term=1, commit=1)
 
     assert not peer.raft.restore(snapshot_at(1, 1, "1", "2"))
@@ -134,7 +145,7 @@ def test_a_snapshot_covered_by_the_log_is_not_installed() -> None:
 
 
 def test_only_a_follower_installs_a_snapshot() -> None:
-    """Who is sent one by a leader of its term follows it by then."""
+    """A candidate that receives one from the leader of its term becomes a follower first (paper 5.2)."""
     peer = Peer("1", "12")
     peer.raft.become_candidate()
 
@@ -147,8 +158,10 @@ def test_only_a_follower_installs_a_snapshot() -> None:
     assert (FOLLOWER, "2", 11) == (peer.raft.role, peer.raft.leader, peer.raft.log.last_index())
 
 
-def test_a_snapshot_is_acknowledged_when_it_is_durable() -> None:
-    """Not when it arrives: the entries before it are gone at the leader."""
+def test_a_snapshot_is_acknowledged_only_when_it_is_durable() -> None:
+    """Safety: the acknowledgement tells the leader that the follower has persisted everything up to the snapshot's
+    index.
+    """
     peer = Peer("2", "12")
     peer.lazy = True
 
@@ -157,8 +170,8 @@ def test_a_snapshot_is_acknowledged_when_it_is_durable() -> None:
     assert [AppendEntriesResponse(to="1", sender="2", term=11, index=11)] == peer.persist()
 
 
-def test_entries_behind_a_snapshot_wait_for_it() -> None:
-    """What follows is not applied before the snapshot's state is in place (RedisLabs/raft#49)."""
+def test_entries_after_a_snapshot_are_not_applied_until_it_is_installed() -> None:
+    """Safety: those entries must be applied on top of the snapshot's state (RedisLabs/raft#49)."""
     peer = Peer("2", "12")
     peer.lazy = True
     peer.step(
@@ -181,8 +194,8 @@ def test_entries_behind_a_snapshot_wait_for_it() -> None:
     assert [12, 13] == [entry.index for entry in peer.applied]
 
 
-def test_a_second_snapshot_takes_the_place_of_the_first() -> None:
-    """While that is on its way to the disk; what becomes durable late changes nothing (etcd#18055)."""
+def test_a_second_snapshot_replaces_one_that_is_still_being_written() -> None:
+    """Safety: completing the first write does not mark the second snapshot as durable (etcd#18055)."""
     peer = Peer("2", "12")
     peer.lazy = True
     for index in (11, 20):
@@ -199,8 +212,10 @@ def test_a_second_snapshot_takes_the_place_of_the_first() -> None:
 # -- sending one -------------------------------------------------------------------------------------------------------
 
 
-def test_a_snapshot_is_sent_where_entries_are_gone() -> None:
-    """Once the follower has shown that it lacks what is compacted (TestProvideSnap)."""
+def test_a_snapshot_is_sent_if_the_follower_needs_compacted_entries() -> None:
+    """Liveness: the leader falls back to a snapshot once it has discarded the next entry that a follower needs (paper
+    7; TestProvideSnap).
+    """
     peer, progress = leader_with_snapshot()
     progress.next = peer.raft.log.first_index()
 
@@ -212,7 +227,7 @@ def test_a_snapshot_is_sent_where_entries_are_gone() -> None:
 
 
 def test_no_snapshot_is_sent_to_an_inactive_follower() -> None:
-    """A snapshot is too much to lose (TestIgnoreProvidingSnap)."""
+    """Optimization: a snapshot is too expensive to send to a node that may be down (TestIgnoreProvidingSnap)."""
     peer, progress = leader_with_snapshot()
     progress.next = peer.raft.log.first_index() - 1
     progress.recent_active = False
@@ -223,7 +238,7 @@ def test_no_snapshot_is_sent_to_an_inactive_follower() -> None:
 
 
 def test_the_index_of_a_pending_snapshot_is_recorded() -> None:
-    """Its index, so that what follows can be sent behind it (TestSendingSnapshotSetPendingSnapshot)."""
+    """Replication later resumes after that index (TestSendingSnapshotSetPendingSnapshot)."""
     peer, progress = leader_with_snapshot()
     progress.next = peer.raft.log.first_index()
 
@@ -232,8 +247,8 @@ def test_the_index_of_a_pending_snapshot_is_recorded() -> None:
     assert (ProgressState.SNAPSHOT, 11) == (progress.state, progress.pending_snapshot)
 
 
-def test_entries_wait_while_a_snapshot_is_on_its_way() -> None:
-    """TestPendingSnapshotPauseReplication."""
+def test_a_pending_snapshot_pauses_replication() -> None:
+    """From etcd's TestPendingSnapshotPauseReplication."""
     peer, progress = leader_with_snapshot()
     progress.become_snapshot(11)
 
@@ -250,7 +265,9 @@ def test_entries_wait_while_a_snapshot_is_on_its_way() -> None:
     ],
 )
 def test_a_follower_is_probed_after_a_snapshot_report(failed: bool, next_index: int) -> None:
-    """The follower is probed again, after its next answer to a heartbeat."""
+    """Liveness: the follower returns to the probe state whether the snapshot succeeded or failed. It stays paused until
+    its next heartbeat response.
+    """
     peer, progress = leader_with_snapshot()
     progress.next = 1
     progress.become_snapshot(11)
@@ -263,7 +280,7 @@ def test_a_follower_is_probed_after_a_snapshot_report(failed: bool, next_index: 
 
 
 def test_stale_snapshot_reports_are_ignored() -> None:
-    """Late ones: of who is gone, or has caught up otherwise."""
+    """The report is about a node that is not a member, or that has already caught up."""
     peer, progress = leader_with_snapshot()
     progress.become_replicate()
 
@@ -274,8 +291,8 @@ def test_stale_snapshot_reports_are_ignored() -> None:
     assert ProgressState.REPLICATE is progress.state
 
 
-def test_an_acknowledgement_ends_the_snapshot() -> None:
-    """Entries flow again, the no-op first (TestSnapshotAbort)."""
+def test_acknowledging_a_snapshot_resumes_replication() -> None:
+    """Liveness: the leader sends the entries that follow the snapshot, starting with its no-op (TestSnapshotAbort)."""
     peer, progress = leader_with_snapshot()
     progress.next = 1
     progress.become_snapshot(11)
@@ -286,8 +303,10 @@ def test_an_acknowledgement_ends_the_snapshot() -> None:
     assert (0, 13, 1) == (progress.pending_snapshot, progress.next, progress.inflights.count)
 
 
-def test_a_follower_that_catches_up_otherwise_needs_no_snapshot() -> None:
-    """Its acknowledgement meets the log again while the snapshot is still being sent."""
+def test_replication_resumes_if_a_follower_catches_up_during_a_snapshot() -> None:
+    """Optimization: once the follower has acknowledged all compacted entries, the leader stops waiting for the
+    snapshot.
+    """
     peer, progress = leader_with_snapshot()
     progress.become_snapshot(15)
 
@@ -306,8 +325,10 @@ def compact(peer: Peer) -> None:
     peer.storage.compact(index)
 
 
-def test_an_older_snapshot_than_the_one_that_was_sent_is_enough() -> None:
-    """If the log goes on behind it: it came by another way (snapshot_succeed_via_app_resp_behind)."""
+def test_an_acknowledgement_below_the_pending_snapshot_can_resume_replication() -> None:
+    """Optimization: a follower may have obtained an older snapshot some other way, which is enough if the leader still
+    has the entries after it (etcd's snapshot_succeed_via_app_resp_behind).
+    """
     peer = Peer("1", "123", log=span(1, 12), term=1, commit=12)
     peer.lead(acknowledged=False)
     peer.storage.record_snapshot(snapshot_at(12, 1, *"123"))
@@ -327,8 +348,10 @@ def test_an_older_snapshot_than_the_one_that_was_sent_is_enough() -> None:
     assert (ProgressState.REPLICATE, 11, 14) == (progress.state, progress.match, progress.next)
 
 
-def test_a_slow_node_is_restored() -> None:
-    """It was away while the log was compacted, and has everything committed in the end (TestSlowNodeRestore)."""
+def test_a_lagging_follower_catches_up_through_a_snapshot() -> None:
+    """Liveness: a follower that was partitioned while the log was compacted reaches the leader's commit index (paper 7;
+    TestSlowNodeRestore).
+    """
     network = three()
     network.campaign("1")
     network.isolate("3")
@@ -347,8 +370,10 @@ def test_a_slow_node_is_restored() -> None:
     assert {104} == {peer.raft.log.committed for peer in network}
 
 
-def test_a_learner_is_restored() -> None:
-    """It catches up through a snapshot like anybody else (TestLearnerReceiveSnapshot)."""
+def test_a_learner_catches_up_through_a_snapshot() -> None:
+    """Liveness: a learner that needs compacted entries is sent a snapshot, like any follower (paper 7;
+    TestLearnerReceiveSnapshot).
+    """
     membership = Membership(voters=frozenset("1"), learners=frozenset("2"))
     network = Network(
         {"1": Peer("1", membership), "2": Peer("2", Membership(voters=frozenset("1"), learners=frozenset("2")))}
@@ -367,8 +392,10 @@ def test_a_learner_is_restored() -> None:
     assert {6} == {peer.raft.log.committed for peer in network}
 
 
-def test_entries_in_flight_across_a_snapshot() -> None:
-    """Late appends from before the snapshot are answered with what is committed, and apply nothing twice."""
+def test_a_late_append_covered_by_a_snapshot_is_not_applied() -> None:
+    """Safety: the follower replies with its commit index, and does not apply entries that the snapshot already
+    includes.
+    """
     peer = Peer("2", "12", log=terms(1, 1), term=1)
     late = AppendEntries(
         to="2", sender="1", term=1, previous_index=2, previous_term=1, entries=tuple(terms(1, 1, at=3)), commit=4
@@ -381,7 +408,7 @@ def test_entries_in_flight_across_a_snapshot() -> None:
 
 
 def test_a_lost_snapshot_is_sent_again() -> None:
-    """The failure is reported, and the next answer to a heartbeat leads to another one."""
+    """Liveness: after the failure is reported, the next heartbeat response triggers a retry."""
     peer, progress = leader_with_snapshot()
     progress.next = 1
     progress.recent_active = True
@@ -395,8 +422,7 @@ def test_a_lost_snapshot_is_sent_again() -> None:
     assert first == second
 
 
-def test_an_append_is_not_sent_beside_a_snapshot_that_was_taken() -> None:
-    """Taken, reported and acknowledged in any order: the follower replicates once, behind it."""
+def test_a_snapshot_report_after_the_acknowledgement_does_not_interrupt_replication() -> None:
     peer, progress = leader_with_snapshot()
     progress.next = 1
     progress.become_snapshot(11)
@@ -410,7 +436,9 @@ def test_an_append_is_not_sent_beside_a_snapshot_that_was_taken() -> None:
 
 
 def test_a_snapshot_may_be_newer_than_the_commit_index_on_disk() -> None:
-    """That is not saved for its own sake: the node starts with what the snapshot proves to be committed."""
+    """The commit index is saved lazily. A snapshot covers only committed entries (paper 7), so a restarted node commits
+    up to the snapshot's index.
+    """
     storage = MemoryStorage(voters(*"123"))
     storage.append(terms(1, 1, 1))
     storage.record_snapshot(snapshot_at(2, 1, "1", "2", "3"))

@@ -1,6 +1,6 @@
-"""The invariants in bad weather: many seeds, each a run of its own (storms.py).
+"""Randomized fault injection: each seed is an independent run that is checked against the invariants (storms.py).
 
-``REPLIKV_STORMS=5000`` runs that many; ``python tests/raft/storms.py SEED`` runs one again.
+``REPLIKV_STORMS=5000`` sets the number of runs, and ``python tests/raft/storms.py SEED`` replays one.
 """
 
 from __future__ import annotations
@@ -35,14 +35,16 @@ ENOUGH = {
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("first", range(0, STORMS, BLOCK))
 def test_random_faults_break_no_invariant_and_the_cluster_recovers(first: int) -> None:
-    """Whatever the weather, no invariant breaks and no read goes back; when it clears, the cluster works again."""
+    """Safety and liveness: the guarantees of Raft hold under faults (paper, figure 3), and no read is stale (thesis
+    6.4). Once the faults stop, the cluster makes progress again.
+    """
     for seed in range(first, min(first + BLOCK, STORMS)):
         Storm(seed).run(STEPS)
 
 
 @pytest.mark.slow
 def test_random_runs_cover_every_kind_of_fault() -> None:
-    """Together they see enough of everything that may go wrong, or they would prove little."""
+    """The runs would prove little unless each kind of event occurred often enough."""
     storms = [Storm(seed) for seed in range(100)]
     for storm in storms:
         storm.run(STEPS)
@@ -56,7 +58,7 @@ def test_random_runs_cover_every_kind_of_fault() -> None:
 
 
 def test_a_random_run_is_a_function_of_its_seed() -> None:
-    """What failed once can be looked at."""
+    """This makes every failure reproducible."""
 
     def told(seed: int) -> list[str]:
         storm = Storm(seed)

@@ -1,4 +1,4 @@
-"""Changes of the membership are steps of etcd's specification."""
+"""Traces of membership changes conform to etcd's specification."""
 
 import io
 
@@ -9,7 +9,9 @@ from replikv.testing.traces import check_trace, tracing
 
 
 def test_the_trace_of_a_new_member_is_accepted() -> None:
-    """Peers join by snapshots, which end a trace. This core gets the whole log, as a learner and then as a voter."""
+    """Real peers join through a snapshot, which ends a trace. This test therefore uses a bare core that receives the
+    whole log, first as a learner and then as a voter.
+    """
     file = io.StringIO()
     with tracing(file) as tracer:
         cores = {node_id: Peer(node_id, "123") for node_id in "1234"}

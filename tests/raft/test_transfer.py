@@ -1,6 +1,7 @@
-"""Handing leadership over (thesis 3.10): etcd-io/raft's raft_test, the stories of LeaderTransfer.
+"""Leadership transfer (thesis 3.10). Many cases come from the TestLeaderTransfer tests in etcd-io/raft's raft_test.
 
-Three voters, 1 leads unless said otherwise. After each story upstream checks who leads and that no transfer is left.
+Unless stated otherwise, there are three voters and node 1 is the leader. As in etcd, the tests finish by checking which
+node leads and that no transfer is pending.
 """
 
 from __future__ import annotations
@@ -65,9 +66,12 @@ def leads(network: Network, node_id: str) -> None:
 
 @pytest.mark.parametrize("at", ["1", "2", "3"])
 def test_a_transfer_to_an_up_to_date_node_is_immediate(at: str) -> None:
-    """At once, and back, asked at the leader or at a follower (...ToUpToDateNode, ...ToUpToDateNodeFromFollower).
+    """Liveness: an up-to-date successor is elected without waiting for a timeout, whether the request is made on the
+    leader or on a follower (thesis 3.10; TestLeaderTransferToUpToDateNode,
+    TestLeaderTransferToUpToDateNodeFromFollower).
 
-    Upstream proposes at 1 in between, which forwards to 2; here the core forwards nothing.
+    Between the two transfers, etcd's tests propose on node 1, which forwards to node 2. This core does not forward
+    proposals.
     """
     network = led_by_1()
 
@@ -81,7 +85,9 @@ def test_a_transfer_to_an_up_to_date_node_is_immediate(at: str) -> None:
 
 @pytest.mark.parametrize("pre_vote", [False, True])
 def test_a_transfer_overrides_leader_stickiness(pre_vote: bool) -> None:
-    """The leader's own wish overrides leader stickiness, and no pre-vote is asked for (...WithCheckQuorum)."""
+    """Liveness: the successor skips the pre-vote, and its vote requests carry a flag that bypasses leader stickiness
+    (thesis 3.10, 4.2.3; TestLeaderTransferWithCheckQuorum).
+    """
     network = led_by_1(pre_vote=pre_vote)
     for _ in range(3):
         network["1"].node.tick()
@@ -97,7 +103,9 @@ def test_a_transfer_overrides_leader_stickiness(pre_vote: bool) -> None:
 
 
 def test_a_slow_successor_catches_up_first() -> None:
-    """It is brought up to date first, and told to campaign then (...ToSlowFollower)."""
+    """Liveness: the leader brings the successor's log up to date before sending TimeoutNow, so that it can win (thesis
+    3.10; TestLeaderTransferToSlowFollower).
+    """
     network = led_by_1()
     network.isolate("3")
     network.propose("1", b"")
@@ -113,7 +121,9 @@ def test_a_slow_successor_catches_up_first() -> None:
 
 
 def test_a_successor_campaigns_after_its_snapshot() -> None:
-    """A successor that needs a snapshot campaigns after it has taken that (...AfterSnapshot)."""
+    """Liveness: a successor that needs a snapshot campaigns once that snapshot is durable (thesis 3.10;
+    TestLeaderTransferAfterSnapshot).
+    """
     network = led_by_1()
     network.isolate("3")
     network.propose("1", b"")
@@ -138,8 +148,8 @@ def test_a_successor_campaigns_after_its_snapshot() -> None:
     leads(network, "3")
 
 
-def test_the_successor_campaigns_though_another_was_asked_first() -> None:
-    """A second request in another direction takes the place of the first (...SecondTransferToAnotherNode)."""
+def test_a_transfer_to_another_node_replaces_the_pending_one() -> None:
+    """From etcd's TestLeaderTransferSecondTransferToAnotherNode."""
     network = pending()
 
     assert transfer(network, "2")
@@ -155,7 +165,7 @@ def test_the_successor_campaigns_though_another_was_asked_first() -> None:
 @pytest.mark.parametrize("to", ["1", "4"], ids=["itself", "nobody"])
 @pytest.mark.parametrize("at", ["1", "2"])
 def test_a_transfer_to_the_leader_or_a_non_member_does_nothing(to: str, at: str) -> None:
-    """The leader itself, or who is no member, is no successor (...ToSelf, ...ToNonExistingNode)."""
+    """From etcd's TestLeaderTransferToSelf and TestLeaderTransferToNonExistingNode."""
     network = led_by_1()
 
     assert (at != "1") == transfer(network, to, at=at)
@@ -164,7 +174,7 @@ def test_a_transfer_to_the_leader_or_a_non_member_does_nothing(to: str, at: str)
 
 
 def test_a_transfer_to_a_learner_does_nothing() -> None:
-    """It cannot be elected, so it is not asked (raft-rs: TestLeaderTransferToLearner)."""
+    """A learner cannot be elected (raft-rs: TestLeaderTransferToLearner)."""
     membership = Membership(voters=frozenset("12"), learners=frozenset("3"))
     network = Network({node_id: Peer(node_id, membership) for node_id in "123"})
     network.campaign("1")
@@ -175,7 +185,7 @@ def test_a_transfer_to_a_learner_does_nothing() -> None:
 
 
 def test_a_transfer_request_without_a_leader_is_dropped() -> None:
-    """Neither a follower of nobody nor a candidate passes it on."""
+    """Neither a follower without a leader nor a node that is campaigning forwards it."""
     peer = Peer()
     assert not peer.node.transfer_leadership("2")
     peer.become_candidate()
@@ -184,8 +194,8 @@ def test_a_transfer_request_without_a_leader_is_dropped() -> None:
     assert [] == peer.step(TransferLeadership(to="1", sender="3", term=1, transferee="2"))
 
 
-def test_a_request_of_an_old_term_is_ignored() -> None:
-    """It was meant for a leader that was."""
+def test_a_transfer_request_with_a_stale_term_is_ignored() -> None:
+    """The request was meant for an earlier leader (paper 5.1)."""
     network = led_by_1()
     network.expire_leader_lease()
     network.campaign("2")
@@ -199,7 +209,9 @@ def test_a_request_of_an_old_term_is_ignored() -> None:
 
 
 def test_a_transfer_is_abandoned_after_an_election_timeout() -> None:
-    """Until then it is pending (...Timeout)."""
+    """Liveness: the leader aborts a transfer that does not complete in time, and remains leader (thesis 3.10;
+    TestLeaderTransferTimeout).
+    """
     network = pending()
     for _ in range(HEARTBEAT_TICKS):
         network["1"].node.tick()
@@ -212,7 +224,9 @@ def test_a_transfer_is_abandoned_after_an_election_timeout() -> None:
 
 
 def test_a_transfer_gets_a_whole_election_timeout() -> None:
-    """However long ago the leader last looked for its quorum."""
+    """Liveness: the timeout runs from the start of the transfer (thesis 3.10), rather than from the last
+    quorum check.
+    """
     network = three()
     network.campaign("1")
     network.isolate("3")
@@ -228,8 +242,8 @@ def test_a_transfer_gets_a_whole_election_timeout() -> None:
     assert NO_NODE == network["1"].raft.transferee
 
 
-def test_asking_again_gives_no_more_time() -> None:
-    """A second request for the same node changes nothing (...SecondTransferToSameNode)."""
+def test_repeating_a_transfer_request_does_not_extend_its_timeout() -> None:
+    """Liveness: repeated requests cannot block proposals indefinitely (TestLeaderTransferSecondTransferToSameNode)."""
     network = pending()
     for _ in range(HEARTBEAT_TICKS):
         network["1"].node.tick()
@@ -241,8 +255,10 @@ def test_asking_again_gives_no_more_time() -> None:
     assert (LEADER, NO_NODE) == (network["1"].raft.role, network["1"].raft.transferee)
 
 
-def test_proposals_are_refused_meanwhile() -> None:
-    """There must be an end to what the successor lacks; the error says why (...IgnoreProposal)."""
+def test_proposals_are_refused_during_a_transfer() -> None:
+    """Liveness: the leader stops accepting proposals so that the successor can catch up, and resumes if the transfer is
+    aborted (thesis 3.10; TestLeaderTransferIgnoreProposal).
+    """
     network = pending()
     change = MembershipChange((MemberChange(ChangeKind.REMOVE, "2"),))
 
@@ -258,8 +274,8 @@ def test_proposals_are_refused_meanwhile() -> None:
     assert 2 == network["1"].raft.log.committed
 
 
-def test_a_newer_term_ends_a_transfer() -> None:
-    """Somebody else was elected meanwhile (...ReceiveHigherTermVote)."""
+def test_a_newer_term_cancels_a_transfer() -> None:
+    """A different node is elected while the transfer is pending (TestLeaderTransferReceiveHigherTermVote)."""
     network = pending()
     network.recover()
     network.cut("1", "3")  # 2 needs the vote of 3, because the leader ignores candidates
@@ -272,7 +288,7 @@ def test_a_newer_term_ends_a_transfer() -> None:
 
 
 def test_a_transfer_to_the_leader_cancels_a_pending_one() -> None:
-    """Asking for the leader itself ends what is pending (...Back)."""
+    """From etcd's TestLeaderTransferBack."""
     network = pending()
 
     assert not transfer(network, "1")
@@ -291,10 +307,11 @@ def test_a_transfer_to_the_leader_cancels_a_pending_one() -> None:
         ),
     ],
 )
-def test_a_transfer_ends_when_the_successor_loses_its_vote(changes: list[MemberChange]) -> None:
-    """It is removed or demoted while it is awaited: the transfer ends (...RemoveNode, ...DemoteNode).
+def test_a_transfer_is_cancelled_if_the_successor_is_removed_or_demoted(changes: list[MemberChange]) -> None:
+    """Liveness: the leader stops waiting for a node that cannot be elected (TestLeaderTransferRemoveNode,
+    TestLeaderTransferDemoteNode).
 
-    The change is in the log when the transfer begins: a leader that hands over takes no proposals.
+    The change is proposed before the transfer starts, because the leader refuses proposals during a transfer.
     """
     network = led_by_1()
     network.ignore(AppendEntriesResponse)
@@ -314,8 +331,8 @@ def test_a_transfer_ends_when_the_successor_loses_its_vote(changes: list[MemberC
     assert (False, False) == ("3" in membership.voters, membership.joint)
 
 
-def test_a_non_member_does_not_campaign() -> None:
-    """Nor does it count votes that it did not ask for (TestTransferNonMember)."""
+def test_a_non_member_ignores_timeout_now() -> None:
+    """It also ignores votes that it did not request (TestTransferNonMember)."""
     peer = Peer("1", "234")
 
     peer.step(TimeoutNow(to="1", sender="2", term=1))
@@ -325,8 +342,8 @@ def test_a_non_member_does_not_campaign() -> None:
 
 
 @pytest.mark.parametrize("pre_vote", [False, True])
-def test_only_a_follower_takes_the_request(pre_vote: bool) -> None:
-    """A candidate campaigns already, a pre-candidate has given the leader up."""
+def test_a_candidate_or_pre_candidate_ignores_timeout_now(pre_vote: bool) -> None:
+    """A candidate is already campaigning, and a pre-candidate has given up on the leader."""
     peer = Peer(pre_vote=pre_vote, term=1)
     peer.node.campaign()
     peer.take()
@@ -341,7 +358,9 @@ def test_only_a_follower_takes_the_request(pre_vote: bool) -> None:
 
 
 def test_the_most_up_to_date_voter_is_the_successor() -> None:
-    """Of the voters that were heard of; of equals any, but always the same."""
+    """Optimization: recently active voters are preferred, then the highest match index. Ties are broken
+    deterministically.
+    """
     network = net({}, {}, {}, {}, {})
     network.campaign("1")
     leader = network["1"]
@@ -357,7 +376,9 @@ def test_the_most_up_to_date_voter_is_the_successor() -> None:
 
 
 def test_a_second_transfer_keeps_a_successor_that_was_told_to_campaign():
-    """A leader that demotes itself begins a transfer, and then its shutdown begins another."""
+    """Liveness: a second candidate could split the vote. This case arises when a leader that has demoted itself starts
+    one transfer, and its shutdown starts another.
+    """
     network = led_by_1()
     node = network["1"].node
     assert node.transfer_leadership("2")
@@ -368,7 +389,7 @@ def test_a_second_transfer_keeps_a_successor_that_was_told_to_campaign():
 
 
 def test_a_single_voter_has_no_successor() -> None:
-    """A learner is none."""
+    """A learner cannot be a successor."""
     peer = Peer("1", Membership(voters=frozenset("1"), learners=frozenset("2")))
     peer.lead()
     peer.step(HeartbeatResponse(to="1", sender="2", term=1))
@@ -376,8 +397,10 @@ def test_a_single_voter_has_no_successor() -> None:
     assert NO_NODE == peer.node.successor()
 
 
-def test_an_acknowledgement_of_the_last_entry_completes_a_transfer() -> None:
-    """Told with the acknowledgement that shows it has everything, not before, and not for anybody else's."""
+def test_timeout_now_is_sent_when_the_successor_acknowledges_the_last_entry() -> None:
+    """Liveness: the leader waits until the successor has its whole log (thesis 3.10). Another follower's
+    acknowledgement does not trigger the message.
+    """
     peer = Peer()
     peer.lead()
     peer.node.propose(b"x")

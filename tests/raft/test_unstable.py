@@ -1,4 +1,4 @@
-"""The unstable tail of the log: etcd-io/raft's log_unstable_test, table by table."""
+"""Unstable, the tail of the log that is not durable yet. Most tables come from etcd-io/raft's log_unstable_test."""
 
 from __future__ import annotations
 
@@ -43,15 +43,15 @@ def tail(
         ([], 0, None, 5, None),
     ],
 )
-def test_term(
+def test_term_is_known_only_for_the_entries_and_the_snapshot_index(
     entries: list[Entry], offset: int, snapshot: SnapshotMetadata | None, index: int, term: int | None
 ) -> None:
-    """The term is known of the entries and of the snapshot's index (TestMaybeTerm)."""
+    """From etcd's TestMaybeTerm."""
     assert term == tail(entries, offset, snapshot=snapshot).term(index)
 
 
-def test_restore() -> None:
-    """A snapshot takes the place of everything, and waits for the writer again (TestUnstableRestore)."""
+def test_restore_replaces_the_entries_and_any_earlier_snapshot() -> None:
+    """The new snapshot has yet to be passed to the writer (TestUnstableRestore)."""
     unstable = tail(terms(1, at=5), 5, 6, SNAPSHOT_4, snapshot_in_progress=True)
     snapshot = snapshot_at(6, 2)
 
@@ -65,7 +65,7 @@ def test_restore() -> None:
 
 @pytest.mark.parametrize(("in_progress", "found"), [(5, terms(1, 1, at=5)), (6, terms(1, at=6)), (7, [])])
 def test_the_writer_receives_each_entry_once(in_progress: int, found: list[Entry]) -> None:
-    """The writer receives the entries that it does not have yet (TestUnstableNextEntries)."""
+    """From etcd's TestUnstableNextEntries."""
     assert (tuple(found), None) == tail(terms(1, 1, at=5), 5, in_progress).take_next()
 
 
@@ -76,7 +76,7 @@ def test_the_writer_receives_each_entry_once(in_progress: int, found: list[Entry
 def test_the_writer_receives_a_snapshot_once(
     snapshot: SnapshotMetadata | None, in_progress: bool, found: SnapshotMetadata | None
 ) -> None:
-    """The writer receives the snapshot if it does not have it yet (TestUnstableNextSnapshot)."""
+    """From etcd's TestUnstableNextSnapshot."""
     assert ((), found) == tail([], 5, snapshot=snapshot, snapshot_in_progress=in_progress).take_next()
 
 
@@ -91,14 +91,14 @@ def test_the_writer_receives_a_snapshot_once(
         (terms(1, 1, at=5), 7, 7),
     ],
 )
-def test_the_writer_has_everything_after_take_next(
+def test_take_next_marks_all_entries_and_the_snapshot_as_in_progress(
     entries: list[Entry],
     in_progress: int,
     expected: int,
     snapshot: SnapshotMetadata | None,
     snapshot_in_progress: bool,
 ) -> None:
-    """After take_next the writer has all entries, and the snapshot if there is one (TestUnstableAcceptInProgress)."""
+    """From etcd's TestUnstableAcceptInProgress."""
     unstable = tail(entries, 5, in_progress, snapshot, snapshot_in_progress)
 
     unstable.take_next()
@@ -123,7 +123,7 @@ def test_the_writer_has_everything_after_take_next(
         pytest.param(terms(1, at=5), 5, 6, None, 6, 1, (5, 6, 1), id="beyond the end"),
     ],
 )
-def test_stable_to(
+def test_stable_to_drops_durable_entries_unless_they_were_overwritten(
     entries: list[Entry],
     offset: int,
     in_progress: int,
@@ -132,7 +132,9 @@ def test_stable_to(
     term: int,
     expected: tuple[int, int, int],
 ) -> None:
-    """Durable entries leave; an answer about an entry that was overwritten is ignored (TestUnstableStableTo)."""
+    """Safety: writing an entry that has since been replaced does not make its replacement durable
+    (TestUnstableStableTo).
+    """
     unstable = tail(entries, offset, in_progress, snapshot)
 
     unstable.stable_to(index, term)
@@ -141,8 +143,10 @@ def test_stable_to(
 
 
 @pytest.mark.parametrize(("index", "left"), [(4, None), (3, SNAPSHOT_4), (5, SNAPSHOT_4)])
-def test_stable_snapshot_to(index: int, left: SnapshotMetadata | None) -> None:
-    """A durable snapshot leaves; the answer for one that was replaced is ignored."""
+def test_stable_snapshot_to_drops_the_snapshot_only_if_the_index_matches(
+    index: int, left: SnapshotMetadata | None
+) -> None:
+    """Safety: writing a snapshot that has since been replaced does not make its replacement durable."""
     unstable = tail([], 5, snapshot=SNAPSHOT_4, snapshot_in_progress=True)
 
     unstable.stable_snapshot_to(index)
@@ -165,7 +169,7 @@ def test_stable_snapshot_to(index: int, left: SnapshotMetadata | None) -> None:
         pytest.param(terms(1, 1, 1, at=5), 7, terms(2, at=6), 5, 6, terms(1, 2, at=5), id="truncate, in progress"),
     ],
 )
-def test_truncate_and_append(
+def test_truncate_and_append_replaces_entries_from_its_first_index_on(
     entries: list[Entry],
     in_progress: int,
     new: list[Entry],
@@ -173,7 +177,9 @@ def test_truncate_and_append(
     expected_in_progress: int,
     expected: list[Entry],
 ) -> None:
-    """Entries replace what follows; what the writer has of that, it gets again (TestUnstableTruncateAndAppend)."""
+    """If the writer already has the replaced entries, it receives the new ones as well
+    (TestUnstableTruncateAndAppend).
+    """
     unstable = tail(entries, 5, in_progress)
 
     unstable.truncate_and_append(new)
@@ -182,21 +188,19 @@ def test_truncate_and_append(
     assert expected == unstable.entries
 
 
-def test_append_leaves_no_gap() -> None:
-    """Entries that would leave a gap are a bug."""
+def test_append_raises_if_it_would_leave_a_gap() -> None:
     with pytest.raises(InternalError, match="gap"):
         tail(terms(1, at=5), 5).truncate_and_append(terms(1, at=7))
 
 
 @pytest.mark.parametrize(("low", "high"), [(4, 6), (5, 8), (6, 5)])
-def test_slice_out_of_bounds(low: int, high: int) -> None:
-    """Bounds that are not within the tail are a bug."""
+def test_slice_raises_for_bounds_outside_the_unstable_entries(low: int, high: int) -> None:
     with pytest.raises(InternalError):
         tail(terms(1, 1, at=5), 5).slice(low, high)
 
 
-def test_handed_out_slices_do_not_change() -> None:
-    """What was handed out stays as it was, whatever is appended, truncated or made durable afterwards."""
+def test_returned_entries_are_unaffected_by_later_changes() -> None:
+    """Appending, truncating and marking entries as durable do not alter the results of ``slice`` and ``take_next``."""
     unstable = tail(terms(1, 1, at=5), 5)
     sliced = unstable.slice(5, 7)
     waiting, _ = unstable.take_next()
