@@ -16,10 +16,6 @@ import traceback
 from collections.abc import Callable, Iterator
 from typing import Any, Final, TypeVar
 
-from replikv.cluster.lowlevel import unwrapped
-from replikv.store.lowlevel.runs import masked_error
-from replikv.store.lowlevel.watches import underlying_store
-
 try:
     from opentelemetry.trace import Span, SpanKind, StatusCode, Tracer, get_tracer
 except ImportError as exc:
@@ -47,9 +43,16 @@ def traced(store: S, tracer: Tracer | None = None) -> S:
     timeout or a cancellation marks the span as failed, although the write may still take effect. The error is recorded
     without secrets. ``tracer`` defaults to a tracer from the global provider.
     """
+    # Imported here, so that importing this module loads neither trio nor the rest of replikv.
+    from replikv.cluster.lowlevel import unwrapped  # noqa: PLC0415
+    from replikv.store.lowlevel import runs, watches  # noqa: PLC0415
+
+    redact = functools.partial(runs.masked_error, watches.underlying_store(unwrapped(store)))
     used = tracer or get_tracer("replikv")
     methods = {
-        name: _traced(getattr(type(store), name), name, used) for name in TRACED_OPERATIONS if hasattr(store, name)
+        name: _traced(getattr(type(store), name), name, used, redact)
+        for name in TRACED_OPERATIONS
+        if hasattr(store, name)
     }
     kind = type(type(store).__name__, (type(store),), {"__slots__": (), **methods})
     clone: S = object.__new__(kind)
@@ -58,9 +61,9 @@ def traced(store: S, tracer: Tracer | None = None) -> S:
     return clone
 
 
-def _traced(method: Callable[..., Any], name: str, tracer: Tracer) -> Callable[..., Any]:
+def _traced(method: Callable[..., Any], name: str, tracer: Tracer, redact: Callable[[str], str]) -> Callable[..., Any]:
     @contextlib.contextmanager
-    def span(store: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Iterator[None]:
+    def span(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Iterator[None]:
         attributes = {"db.system.name": "replikv", "db.operation.name": name}
         if name in SINGLE_KEY_OPERATIONS:
             attributes["replikv.key"] = str(args[0] if args else kwargs.get("key"))
@@ -75,25 +78,24 @@ def _traced(method: Callable[..., Any], name: str, tracer: Tracer) -> Callable[.
                 yield
             except BaseException as exc:  # a cancellation, or any error from the function passed to ``transact``
                 if current.is_recording():
-                    _record_failure(current, exc, store)
+                    _record_failure(current, exc, redact)
                 raise
 
     @functools.wraps(method)
     def call(self: Any, *args: Any, **kwargs: Any) -> Any:
-        with span(self, args, kwargs):
+        with span(args, kwargs):
             return method(self, *args, **kwargs)
 
     @functools.wraps(method)
     async def call_async(self: Any, *args: Any, **kwargs: Any) -> Any:
-        with span(self, args, kwargs):
+        with span(args, kwargs):
             return await method(self, *args, **kwargs)
 
     return call_async if inspect.iscoroutinefunction(method) else call
 
 
-def _record_failure(span: Span, error: BaseException, store: Any) -> None:
+def _record_failure(span: Span, error: BaseException, redact: Callable[[str], str]) -> None:
     """Record an exception as OpenTelemetry does by default, but without the secrets of the store's cluster."""
-    redact = functools.partial(masked_error, underlying_store(unwrapped(store)))
     message, stacktrace = redact(str(error)), redact("".join(traceback.format_exception(error)))
     span.record_exception(error, {"exception.message": message, "exception.stacktrace": stacktrace})
     span.set_status(StatusCode.ERROR, f"{type(error).__name__}: {message}")

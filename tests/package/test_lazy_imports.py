@@ -68,3 +68,8 @@ def test_nothing_is_imported_in_the_peers_thread(tmp_path: Path) -> None:
     report = json.loads((tmp_path / "report.json").read_text("utf-8"))
     assert UNUSED & {*report["used"]} == set()
     assert report["in other threads"] == []
+
+
+def test_the_opentelemetry_module_does_not_import_trio() -> None:
+    program = "import sys, replikv.opentelemetry; assert 'trio' not in sys.modules"
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
