@@ -77,7 +77,9 @@ class Instrumenter(ast.NodeTransformer):
         match node := self.generic_visit(node):
             case ast.Attribute(receiver, name):
                 node.value = self.revealing(receiver, name)
-            case ast.Call(ast.Name("getattr" | "hasattr" | "setattr"), [receiver, ast.Constant(str(name)), *_]):
+            case ast.Call(
+                ast.Name("getattr" | "hasattr" | "setattr" | "delattr"), [receiver, ast.Constant(str(name)), *_]
+            ):
                 node.args[0] = self.revealing(receiver, name)
             case ast.ImportFrom(str(module), aliases) if module.startswith("replikv."):
                 for name in filter(is_private, (alias.name for alias in aliases)):
@@ -96,12 +98,13 @@ def packages_in(revealed):
 def uses_across_packages(sources, directory):
     """Return the path and name of each use of another package's private member. mypy runs in ``directory``.
 
-    If the object's type is unknown, a member counts as the user's own if the user's package defines one of that name.
+    If the object's type is unknown, the member must be defined in the same module, or in no other package.
     """
-    instrumenter, definers = Instrumenter(), defaultdict(set)
+    instrumenter, defined, definers = Instrumenter(), {}, defaultdict(set)
     for path, source in sources.items():
         tree = ast.parse(source)
-        for name in members_of(tree):
+        defined[path] = set(members_of(tree))
+        for name in defined[path]:
             definers[name].add(package_of(path))
         if not source.startswith("# WARNING: This file is generated"):
             instrumenter.path = path
@@ -113,12 +116,14 @@ def uses_across_packages(sources, directory):
     notes = re.findall(r'Revealed type is "tuple\[Literal\[(\d+)]\??, (.*)]"', done.stdout)
     assert len(notes) > len(instrumenter.uses) / 2, done.stdout + done.stderr
     for index, revealed in notes:
-        instrumenter.owners[int(index)] |= packages_in(revealed)
+        path, _ = instrumenter.uses[int(index)]
+        is_self = re.match(r"Self\b", revealed)
+        instrumenter.owners[int(index)] |= {package_of(path)} if is_self else packages_in(revealed)
     found = set()
     for index, (path, name) in enumerate(instrumenter.uses):
         user = {package_of(path)}
         # A name that replikv does not define belongs to another project, which test_private_names.py covers.
-        if (instrumenter.owners[index] or (definers[name] & user) or definers[name]) - user:
+        if (instrumenter.owners[index] or (user if name in defined[path] else definers[name])) - user:
             found.add((path, name))
     return found
 
