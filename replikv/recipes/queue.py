@@ -61,7 +61,6 @@ from replikv import (
     Txn,
     ValueTooLargeError,
 )
-from replikv.masking import error_text
 from replikv.process.callers import current_user, may_wait
 from replikv.process.logs import get_logger
 from replikv.process.unentered import must_enter_untested
@@ -689,7 +688,7 @@ class Queue:
             number = key[len(self._dead) :]
             failures = self._store.local.get(self._failures + number, {})
             if isinstance(error := failures.get("error"), str):  # an earlier release may have stored a password
-                error = error_text(error)
+                error = masked_error(self._store, error, is_stored=True)
             found.append(DeadItem(int(number), item, failures.get("deliveries"), error))
         return found
 

@@ -21,6 +21,8 @@ process was paused. Where that is not enough, use the token: see :attr:`Claim.fe
 from __future__ import annotations
 
 import contextlib
+import itertools
+import sys
 from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
@@ -43,9 +45,7 @@ from replikv.store.change import Change, Kind
 from replikv.store.entry import Entry
 from replikv.store.leases import Lease
 from replikv.store.line import Line, shared_line
-from replikv.store.lowlevel.leases import acquiring
 from replikv.store.lowlevel.records import is_claim
-from replikv.store.lowlevel.runs import pinned
 from replikv.store.store import Store
 from replikv.store.txn import Compare
 from replikv.store.watches.subscriptions import Subscription
@@ -148,7 +148,7 @@ class Contenders:
 
     def _pinned(self) -> Contenders:
         """Return the same queue, tied to the current run."""
-        return Contenders(pinned(self._store), self._prefix, self._ttl_s, joined_only=self._joined_only)
+        return Contenders(self._store._pinned(), self._prefix, self._ttl_s, joined_only=self._joined_only)
 
     def _exists(self, claim: Claim) -> bool:
         record = self._store._record(claim.key)
@@ -161,6 +161,12 @@ class Contenders:
     def _counts(self, key: str) -> bool:
         """Return whether a key under the prefix is a contender."""
         return not self._joined_only or is_claim(self._store, key)
+
+    def _any(self, limit: int, kind: str = "") -> list[str]:
+        found = list(
+            itertools.islice(filter(self._counts, self._store.keys(self._prefix + kind)), min(limit, sys.maxsize))
+        )
+        return found if len(found) == limit else []
 
     def _line(self, kind: str = "") -> contextlib.AbstractContextManager[Line]:
         return shared_line(self._store, self._prefix + kind)
@@ -186,7 +192,7 @@ class Contenders:
         """
         async with self._store.lease(self._ttl_s, lazy=True) as lease:
             key = f"{self._prefix}{check_text('kind', kind)}{lease.id:016x}"
-            with acquiring(lease):
+            with lease._acquiring():
                 claim = Claim(key, await self._store.put(key, value, lease=lease), lease)
             holder, _ = holder_and_enclosing()
             _joined.setdefault(holder, []).append(claim)
@@ -210,8 +216,8 @@ class Contenders:
         yourself.
         """
         _check_process(claim)
-        contenders = self._pinned()  # the body may outlast this run
-        store, key = contenders._store, claim.key
+        pinned = self._pinned()  # the body may outlast this run
+        store, key = pinned._store, claim.key
         body = trio.CancelScope()
         losses: list[Kind | None] = []
 
@@ -240,7 +246,7 @@ class Contenders:
         finally:
             subscription.cancel()
             with contextlib.suppress(ReplikvError):
-                if contenders._is_detached(claim):
+                if pinned._is_detached(claim):
                     with claim.lease.cleanup():
                         await store.delete(key)
         if losses:
@@ -309,7 +315,7 @@ class Contenders:
         self._store.check_thread()
         _check_process(claim)
         # An application can build a Claim itself, around a lease that it renews.
-        return acquiring(claim.lease) if isinstance(claim.lease, Lease) else contextlib.nullcontext()  # type: ignore[redundant-expr]
+        return claim.lease._acquiring() if isinstance(claim.lease, Lease) else contextlib.nullcontext()  # type: ignore[redundant-expr]
 
     def _warn_if_held(self, claim: Claim) -> bool:
         """Log a warning if the caller has an earlier claim in this queue, and return whether it does."""

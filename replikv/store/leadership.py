@@ -26,7 +26,6 @@ from replikv.errors import (
 from replikv.process.logs import get_logger
 from replikv.store.contenders import Contenders
 from replikv.store.leases import Lease
-from replikv.store.lowlevel.leases import holding
 from replikv.store.store import Store
 from replikv.store.txn import Compare
 
@@ -146,7 +145,7 @@ async def lead(store: Store, name: str, node_id: str, ttl_s: float) -> AsyncGene
                 await contenders.wait_turn(claim)
                 leads = True
                 try:
-                    with holding(claim.lease, f"the leader of {name!r}", claim.key, is_permanent=True):
+                    with claim.lease._holding(f"the leader of {name!r}", claim.key, is_permanent=True):
                         yield Leadership(name, claim.token, claim.key, claim.lease)
                 except BaseException as exc:
                     body_error = exc

@@ -14,7 +14,7 @@ from __future__ import annotations
 import contextlib
 import enum
 import math
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, Literal, Protocol, TypeAlias, runtime_checkable
@@ -174,7 +174,7 @@ class Lease(ProcessLocal):
         self._overdue = False
         # Why the lease was lost, if known.
         self._loss: ReplikvError | None = None
-        # Whether the last acquisition was interrupted, and the write that reverts it; see ``lowlevel/leases.py``.
+        # Whether the last acquisition was interrupted, and the write that reverts it; see ``_acquiring``.
         self._gave_up = False
         self._undo: Callable[[], Awaitable[object]] | None = None
         register_at_fork(self)
@@ -247,6 +247,37 @@ class Lease(ProcessLocal):
         the timeout applies to all of them together.
         """
         return trio.CancelScope(deadline=self._replicator.shutdown_deadline.deadline(), shield=True)
+
+    # -- documented in lowlevel/leases.py ------------------------------------------------------------------------------
+
+    def _abandon(self) -> None:
+        self._ended = True
+        self._keep_alive_scope.cancel()
+        self._replicator.lease_revoked(self.id)
+        self._replicator.lease_holders.remove(self.id)
+
+    @contextlib.contextmanager
+    def _acquiring(self, undo: Callable[[], Awaitable[object]] | None = None) -> Iterator[None]:
+        self._gave_up, self._undo = False, None
+        try:
+            yield
+        except (trio.Cancelled, UnavailableError, OutcomeUnknownError):
+            self._gave_up, self._undo = True, undo
+            raise
+
+    def _new_holder(self, name: str, key: str, *, is_permanent: bool) -> Holder:
+        self._holder = Holder(self._replicator.lease_holders.watchdog, name, key, is_permanent=is_permanent)
+        return self._holder
+
+    @contextlib.contextmanager
+    def _holding(self, name: str, key: str, *, is_permanent: bool) -> Iterator[None]:
+        holder = self._new_holder(name, key, is_permanent=is_permanent)
+        try:
+            if self._scope.cancel_called:
+                holder.start_timeout()
+            yield
+        finally:
+            holder.end()
 
     def _start_cleanup_timeout(self, key: str | None = None) -> None:
         """Record that the holder has been told to stop. With ``key``, do so only if that is the key that it holds."""

@@ -20,7 +20,6 @@ import trio
 from replikv.errors import InternalError
 from replikv.machine.record import Record, is_live, unpack_record
 from replikv.process.callers import check_may_wait
-from replikv.store.lowlevel.runs import pinned
 from replikv.store.store import Store
 
 __all__ = ["Line", "shared_line"]
@@ -138,7 +137,7 @@ def shared_line(store: Store, prefix: str) -> Iterator[Line]:
     """Yield the line that this run's tasks share for a prefix."""
     lines: dict[tuple[str, str], Line] = store._link.latest().local_state.setdefault(Line, {})
     name = store._prefix, prefix
-    line = lines[name] = lines.get(name) or Line(pinned(store), prefix)
+    line = lines[name] = lines.get(name) or Line(store._pinned(), prefix)
     line.users += 1
     try:
         yield line

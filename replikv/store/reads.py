@@ -13,6 +13,7 @@ from replikv.machine.record import Record, value_of
 from replikv.machine.reserved_keys import visible_parts
 from replikv.machine.value_cache import fill_cell, reserve_cell
 from replikv.machine.values import decode_value
+from replikv.peer.leases.blocks import PEER_CHOSEN_IDS
 from replikv.peer.replicator import Replicator
 from replikv.process.forks import ProcessLocal
 from replikv.store.arguments import RAISE, check_count, check_key, range_of
@@ -264,6 +265,16 @@ class LocalReads(Hints, ProcessLocal):
                 f"{exc}. A subscription needs a running cluster; to register a callback at import time, use"
                 " @cluster.on_change(key) instead"
             ) from None
+
+    # The next two methods are documented in lowlevel/records.py.
+
+    def _is_key_lease(self, lease: int) -> bool:
+        leases = self._replicator.replica.map.leases
+        return lease in leases.key_leases or lease not in leases.table
+
+    def _may_be_ttl(self, lease: int) -> bool:
+        attachments = self._replicator.replica.keyspace.attachments
+        return (lease in PEER_CHOSEN_IDS and attachments.count(lease) <= 1) or self._is_key_lease(lease)
 
     def _keyspace(self) -> Keyspace:
         replicator = (self._link.run or self._link.resolve()).replicator

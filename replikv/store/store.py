@@ -118,8 +118,23 @@ class Store(LocalReads):
         self._key_bytes_max = self._settings.key_bytes_max
         self._value_bytes_max = self._settings.value_bytes_max
 
-    def _error_text(self, error: BaseException | str) -> str:
-        return error_text(error, self._link.bindings or ())
+    # The next three methods are documented in lowlevel/runs.py.
+
+    def _pinned(self) -> Store:
+        return Store._linked(Link.pinned_to(self._link.latest()), self._prefix)
+
+    def _error_text(self, error: BaseException | str, *, is_stored: bool = False) -> str:
+        return error_text(error, () if is_stored else self._link.bindings or ())
+
+    def _run_local(self, create: Callable[[Store], T]) -> Callable[[], T]:
+        key = partial(create)  # unique, even if several callers pass the same class
+
+        def get() -> T:
+            state = self._link.latest().local_state
+            value: T = state[key] if key in state else state.setdefault(key, create(self._pinned()))
+            return value
+
+        return get
 
     @property
     def _hub(self) -> WatchHub:
@@ -751,7 +766,7 @@ class Store(LocalReads):
         """
         self.check_thread()
         ttl_ms, sent, replicator = self._ttl_ms(ttl_s), trio.current_time(), self._replicator
-        revoke = Store._linked(Link.pinned_to(self._link.latest()), self._prefix).revoke_lease
+        revoke = self._pinned().revoke_lease
         if lazy and (chosen := choose_lease_id(replicator)):
             await trio.lowlevel.checkpoint_if_cancelled()
             grant = partial(replicator.propose_detached, MAP, commands.encode_grant_chosen(chosen, ttl_ms))

@@ -2,48 +2,32 @@
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager
 from typing import NamedTuple
 
-import trio
-
-from replikv.errors import OutcomeUnknownError, ReplikvError, UnavailableError
+from replikv.errors import ReplikvError
 from replikv.process.holders import Holder
 from replikv.store.leases import Lease
 
 
-@contextlib.contextmanager
-def acquiring(lease: Lease, undo: Callable[[], Awaitable[object]] | None = None) -> Iterator[None]:
+def acquiring(lease: Lease, undo: Callable[[], Awaitable[object]] | None = None) -> AbstractContextManager[None]:
     """Surround a step towards acquiring something with this lease, such as waiting for a lock.
 
     If the step is cancelled or times out, the lease's block exits within ``WITHDRAWAL_S``. ``undo`` is an idempotent
     write that then precedes the revocation.
     """
-    lease._gave_up, lease._undo = False, None
-    try:
-        yield
-    except (trio.Cancelled, UnavailableError, OutcomeUnknownError):
-        lease._gave_up, lease._undo = True, undo
-        raise
+    return lease._acquiring(undo)
 
 
 def new_holder(lease: Lease, name: str, key: str, *, is_permanent: bool) -> Holder:
     """Return a holder whose cleanup timeout starts when this lease is lost. Thread-safe."""
-    lease._holder = Holder(lease._replicator.lease_holders.watchdog, name, key, is_permanent=is_permanent)
-    return lease._holder
+    return lease._new_holder(name, key, is_permanent=is_permanent)
 
 
-@contextlib.contextmanager
-def holding(lease: Lease, name: str, key: str, *, is_permanent: bool) -> Iterator[None]:
+def holding(lease: Lease, name: str, key: str, *, is_permanent: bool) -> AbstractContextManager[None]:
     """Surround the application's code that holds a key with this lease. See :class:`Holder`."""
-    holder = new_holder(lease, name, key, is_permanent=is_permanent)
-    try:
-        if lease._scope.cancel_called:
-            holder.start_timeout()
-        yield
-    finally:
-        holder.end()
+    return lease._holding(name, key, is_permanent=is_permanent)
 
 
 def holder_of(lease: Lease) -> Holder | None:
@@ -61,10 +45,7 @@ def abandon(lease: Lease) -> None:
 
     Neither the block's exit nor the next process in this data directory revokes it, and shutdown does not wait.
     """
-    lease._ended = True
-    lease._keep_alive_scope.cancel()
-    lease._replicator.lease_revoked(lease.id)
-    lease._replicator.lease_holders.remove(lease.id)
+    lease._abandon()
 
 
 def until_lost_s(lease: Lease) -> float:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
-import sys
 from collections.abc import Callable
 
 from replikv.store.contenders import Claim, Contenders
@@ -23,9 +21,7 @@ def counting(contenders: Contenders) -> Callable[[str], bool]:
 
 def any_contenders(contenders: Contenders, limit: int, kind: str = "") -> list[str]:
     """Return the keys of any ``limit`` contenders of a kind, or none if there are fewer. Thread-safe."""
-    keys = filter(contenders._counts, contenders._store.keys(contenders.prefix + kind))
-    found = list(itertools.islice(keys, min(limit, sys.maxsize)))
-    return found if len(found) == limit else []
+    return contenders._any(limit, kind)
 
 
 async def wait_behind(contenders: Contenders, claim: Claim, limit: int, kind: str = "") -> None:

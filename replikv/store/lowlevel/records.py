@@ -14,7 +14,6 @@ from replikv.machine.keyspace import Keyspace
 from replikv.machine.ranges import KeyRange
 from replikv.machine.record import Record
 from replikv.machine.reserved_keys import visible_parts
-from replikv.peer.leases.blocks import PEER_CHOSEN_IDS
 from replikv.store import claim_keys
 from replikv.store.arguments import check_count, check_text, range_of
 from replikv.store.scans import Scan
@@ -87,8 +86,7 @@ def is_key_lease(store: Store, lease: int) -> bool:
 
     A lease that has ended since the caller read its key counts too, because its kind is no longer known.
     """
-    leases = store._replicator.replica.map.leases
-    return lease in leases.key_leases or lease not in leases.table
+    return store._is_key_lease(lease)
 
 
 def may_be_ttl(store: Store, lease: int) -> bool:
@@ -96,5 +94,4 @@ def may_be_ttl(store: Store, lease: int) -> bool:
 
     A key on the lazy lease of a lock or leadership shares it with the claim.
     """
-    attachments = store._replicator.replica.keyspace.attachments
-    return (lease in PEER_CHOSEN_IDS and attachments.count(lease) <= 1) or is_key_lease(store, lease)
+    return store._may_be_ttl(lease)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator
-from functools import partial
 from typing import TypeVar
 
 from replikv.peer.replicator import Replicator
@@ -22,7 +21,7 @@ def linked_store(link: Link) -> Store:
 
 def pinned(store: Store, *, unscoped: bool = False) -> Store:
     """Return the same view, or the whole map, tied to the latest run. Raise ClusterClosedError if there is none."""
-    return Store._linked(Link.pinned_to(store._link.latest()), "" if unscoped else store._prefix)
+    return Store._linked(store._pinned()._link) if unscoped else store._pinned()
 
 
 def run_local(store: Store, create: Callable[[Store], T]) -> Callable[[], T]:
@@ -30,14 +29,7 @@ def run_local(store: Store, create: Callable[[Store], T]) -> Callable[[], T]:
 
     The run keeps the object for as long as the function is alive, so the object must not refer to the function.
     """
-    key = partial(create)  # unique, even if several callers pass the same class
-
-    def get() -> T:
-        state = store._link.latest().local_state
-        value: T = state[key] if key in state else state.setdefault(key, create(pinned(store)))
-        return value
-
-    return get
+    return store._run_local(create)
 
 
 def replicator_of(store: Store) -> Replicator:
@@ -50,9 +42,12 @@ def settings_of(store: Store) -> Settings:
     return store._settings
 
 
-def masked_error(store: Store, error: BaseException | str) -> str:
-    """Return an error as text without the cluster's secrets. Thread-safe."""
-    return store._error_text(error)
+def masked_error(store: Store, error: BaseException | str, *, is_stored: bool = False) -> str:
+    """Return an error as text without the cluster's secrets. Thread-safe.
+
+    An error that ``is_stored`` is only checked for passwords in URLs, which is fast enough for a long listing.
+    """
+    return store._error_text(error, is_stored=is_stored)
 
 
 @contextlib.contextmanager
