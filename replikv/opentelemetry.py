@@ -14,7 +14,7 @@ import functools
 import inspect
 import traceback
 from collections.abc import Callable, Iterator
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 try:
     from opentelemetry.trace import Span, SpanKind, StatusCode, Tracer, get_tracer
@@ -47,7 +47,7 @@ def traced(store: S, tracer: Tracer | None = None) -> S:
     from replikv.cluster.lowlevel import unwrapped  # noqa: PLC0415
     from replikv.store.lowlevel import runs, watches  # noqa: PLC0415
 
-    redact = functools.partial(runs.masked_error, watches.underlying_store(unwrapped(store)))
+    redact = functools.partial(runs.masked_error, watches.underlying_store(cast("Any", unwrapped(store))))
     used = tracer or get_tracer("replikv")
     methods = {
         name: _traced(getattr(type(store), name), name, used, redact)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from replikv.cluster.cluster import Cluster
 from replikv.cluster.lifecycle import Lifecycle
 
@@ -13,6 +11,6 @@ def lifecycle_of(cluster: Cluster) -> Lifecycle:
     return cluster._lifecycle
 
 
-def unwrapped(obj: object) -> Any:
+def unwrapped(obj: object) -> object:
     """Return the trio object behind one of the asyncio or threads API. Any other object is returned unchanged."""
     return getattr(obj, "_wrapped", obj)

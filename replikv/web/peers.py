@@ -6,7 +6,7 @@ import contextlib
 import os
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
 from replikv.cluster.cluster import Cluster
 from replikv.cluster.lowlevel import lifecycle_of, unwrapped
@@ -41,7 +41,7 @@ def connect(target: Target, answer_s: float = ANSWER_TIMEOUT_S) -> Iterator[Clie
         with HostClient(socket_of(Path(target)), answer_s=answer_s) as client:
             yield client
         return
-    cluster: Cluster = unwrapped(target)
+    cluster = cast("Cluster", unwrapped(target))
     try:
         lifecycle_of(cluster).runner.link.resolve()  # starts a cluster that starts on first use
     except ClusterClosedError as exc:

@@ -142,7 +142,7 @@ LOWER = """
 _CONSTANT = 1
 
 class Lower:
-    _same_name = _on_class = _in_union = _untyped = _by_string = _inherited = 0
+    _same_name = _on_class = _in_union = _untyped = _by_string = _inherited = _in_both = 0
 """
 
 UPPER = """
@@ -154,14 +154,18 @@ class Upper(Lower):
 
 def use(lower: Lower, upper: Upper, either: Lower | Upper, anything: Any) -> None:
     lower._same_name, Lower._on_class, either._in_union, anything._untyped, getattr(lower, "_by_string")
-    upper._own, upper._inherited, anything._own
+    upper._own, upper._inherited, anything._own, anything._in_both
+"""
+
+SIBLING = """
+class Sibling:
+    _in_both = 0
 """
 
 
 @pytest.mark.slow
 def test_the_scan_finds_each_kind_of_use(tmp_path):
     pytest.importorskip("mypy")
-    found = uses_across_packages({"__init__.py": "", "lower.py": LOWER, "upper.py": UPPER}, tmp_path)
-    assert {"_CONSTANT", "_same_name", "_on_class", "_in_union", "_untyped", "_by_string"} == {
-        name for _, name in found
-    }
+    sources = {"__init__.py": "", "lower.py": LOWER, "upper/__init__.py": UPPER, "upper/sibling.py": SIBLING}
+    found = {name for _, name in uses_across_packages(sources, tmp_path)}
+    assert {"_CONSTANT", "_same_name", "_on_class", "_in_union", "_untyped", "_by_string", "_in_both"} == found

@@ -91,9 +91,9 @@ def test_a_pre_candidate_does_not_apply_leader_stickiness() -> None:
     assert network["2"].raft.role is LEADER or network["3"].raft.role is FOLLOWER
 
 
-def migrated() -> Network:
+def migrated(**config: bool) -> Network:
     """Node 3, without pre-vote, was cut off and has reached term 4 with a shorter log; now it has pre-vote too."""
-    network = net({}, {}, {"pre_vote": False}, term=1)
+    network = net({}, {}, {"pre_vote": False}, term=1, **config)
     network.campaign("1")
     network.isolate("3")
     network.propose("1", b"some data")
@@ -123,11 +123,12 @@ def test_a_cluster_that_is_migrating_to_pre_vote_completes_an_election() -> None
     assert network["2"].raft.role is LEADER or network["3"].raft.role is FOLLOWER
 
 
-def test_a_pre_candidate_with_a_higher_term_makes_the_stale_leader_step_down() -> None:
+@pytest.mark.parametrize("check_quorum", [True, False], ids=["pre-votes ignored", "pre-votes rejected"])
+def test_a_pre_candidate_with_a_higher_term_makes_the_stale_leader_step_down(check_quorum: bool) -> None:
     """Liveness: a node that can neither win a pre-vote nor follow the leader replies to a heartbeat with its higher
     term, which the leader adopts (paper 5.1; TestPreVoteMigrationWithFreeStuckPreCandidate).
     """
-    network = migrated()
+    network = migrated(check_quorum=check_quorum)
     for _ in range(2):
         network.campaign("3")
         assert [LEADER, FOLLOWER, PRE_CANDIDATE] == network.roles()

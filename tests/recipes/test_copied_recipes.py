@@ -10,7 +10,7 @@ import sys
 import pytest
 from support.releases import check_out
 
-from replikv import Cluster
+from replikv import Cluster, Lease, Store
 
 RELEASE = "992b0f6"
 
@@ -24,6 +24,14 @@ def copied(tmp_path, monkeypatch):
     yield importlib.import_module("copied_recipes")
     for name in [name for name in sys.modules if name.startswith("copied_recipes")]:
         del sys.modules[name]
+
+
+@pytest.mark.parametrize(
+    ("kind", "name"),
+    [(Lease, "_abandon"), (Lease, "_start_cleanup_timeout"), (Store, "_operations_max"), (Store, "_ttl_min_s")],
+)
+def test_a_member_that_the_copies_call_only_in_rare_cases_exists(kind, name):
+    assert callable(getattr(kind, name))
 
 
 @pytest.mark.slow
