@@ -183,7 +183,7 @@ class Runner:
 
     def prepare(self, mode: Mode, connect_timeout_s: float, *, is_application: bool, is_heir: bool) -> None:
         """Prepare the next run. Raises ConfigurationError."""
-        if self._worker is None and not getattr(sys, "_is_gil_enabled", lambda: True)():
+        if not self.is_host and not getattr(sys, "_is_gil_enabled", lambda: True)():
             reason = (
                 "replikv relies on the GIL when other threads use a cluster, as they always do with the asyncio and"
                 " threads APIs; start Python with PYTHON_GIL=1 or -X gil=1"
@@ -228,7 +228,7 @@ class Runner:
     async def back_up_last(self) -> None:
         """Write a final backup after a graceful shutdown, or warn if the data is about to be lost."""
         peer, data_dir = (self if self.host is None else self.host.runner).stopped_peer, self.data_dir
-        if self._worker is not None or peer is None or (departure := peer.supervisor.departure) is None:
+        if self.is_host or peer is None or (departure := peer.supervisor.departure) is None:
             return
 
         async def has_successor() -> bool:
@@ -242,7 +242,7 @@ class Runner:
     async def _run_member(self, task_status: trio.TaskStatus[None]) -> None:
         """Run the peer that the configuration describes."""
         data_dir = self.data_dir
-        if data_dir is not None and self._worker is None:
+        if data_dir is not None and not self.is_host:
             if (owner := worker_owner()) is not None:
                 await run_in_thread(create_for_workers, data_dir, owner)
             if data_dir.parent.name == STATE_DIR:
@@ -317,7 +317,7 @@ class Runner:
     ) -> None:
         bindings, link = self.registrations.bindings, (self._worker or self).link
         # The application's holders never use the host's peer.
-        watchdog = self.registrations.holders if self._worker is None else None
+        watchdog = None if self.is_host else self.registrations.holders
         hooks = Hooks(before_shutdown=self._before_shutdown, needs_check=bindings.may_concern, watchdog=watchdog)
         storage = await startup.open_storage(must_exist=must_exist)
         try:
@@ -368,7 +368,7 @@ class Runner:
                 if self.runs_callbacks:
                     nursery.start_soon(self.registrations.tasks.run)
                 nursery.start_soon(log_stuck_jobs, self.store, peer.node_id, lambda: peer.monitor.is_leader)
-                if self._worker is None:
+                if not self.is_host:
                     nursery.start_soon(self.registrations.idle_jobs.watch, self.store, lambda: self.is_current)
                 await self.registrations.listeners.start(peer, self.store)
                 task_status.started()
