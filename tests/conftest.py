@@ -165,7 +165,7 @@ def _no_earlier_loop() -> None:
 
 
 @pytest.fixture(autouse=True)
-def _seeded_chance(request: pytest.FixtureRequest) -> None:
+def _seeded_chance(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Under a virtual clock, election timeouts and the order of tasks are the same in each run of a test.
 
     Otherwise a rare series of split votes fails a test that expects a leader in time. ``--replikv-seed`` tries others.
@@ -177,6 +177,7 @@ def _seeded_chance(request: pytest.FixtureRequest) -> None:
         token = SYSTEM.set(System(random=lambda: random.Random(source.getrandbits(64))))
         request.addfinalizer(lambda: SYSTEM.reset(token))  # noqa: PT021  # only for these tests
         trio._core._run._r.seed(source.getrandbits(64))  # as pytest-trio does for Hypothesis
+        monkeypatch.setattr("replikv.testing.peers.SystemRandom", lambda: source)  # draws the default seed of Peers
 
 
 @pytest.fixture(autouse=True)

@@ -38,8 +38,10 @@ async def test_a_computed_field_that_depends_on_the_time_is_ignored(store):
 async def test_a_replica_that_has_not_received_the_expected_value_yet_still_matches_it(autojump_clock):
     async with Peers(3) as peers:
         leader = await peers.leader()
-        ahead, behind = (peer.store.typed("sessions/", Session) for peer in (peers[leader], peers.others(leader)[0]))
-        await ahead.put("ann", Session())
+        follower = next(node_id for node_id in peers if node_id != leader)
+        ahead, behind = (peers[node_id].store.typed("sessions/", Session) for node_id in (leader, follower))
+        with peers.partition(follower):
+            await ahead.put("ann", Session())
         assert "ann" not in behind
         assert await behind.compare_and_set("ann", Session(), Session(hits=1))
 
