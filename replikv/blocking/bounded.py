@@ -20,7 +20,6 @@ from replikv.blocking.store import Store
 from replikv.bridge.loop import NO_ARGUMENTS
 from replikv.cluster.states import State
 from replikv.errors import OutcomeUnknownError, UnavailableError
-from replikv.process.logs import get_logger
 from replikv.process.servers import uwsgi
 from replikv.store.lowlevel.runs import pinned
 
@@ -108,4 +107,4 @@ class _Starter(threading.Thread):
             self._cluster._start_on_first_use()
         except Exception as exc:
             self.error = exc
-            get_logger("cluster").error("the peer has failed", reason=str(exc))  # the caller may have stopped waiting
+            self._cluster._lifecycle.log_failure(exc)  # the caller may have stopped waiting

@@ -10,7 +10,6 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from replikv.errors import ReplikvError
-from replikv.process.logs import get_logger
 from replikv.process.servers import stop_server, uwsgi
 
 __all__ = ["inherited_clusters", "start_in_background"]
@@ -34,25 +33,25 @@ class Inherited(Protocol):
 inherited_clusters: Final[weakref.WeakSet[Inherited]] = weakref.WeakSet()
 
 
-def start_in_background(start: Callable[[], object]) -> None:
+def start_in_background(start: Callable[[], object], log_failure: Callable[[Exception], None]) -> None:
     """Call ``start`` in a new thread until it succeeds. If it keeps failing, stop the worker.
 
     A worker whose cluster is not running would serve the settings that it inherited forever. Each attempt moves to the
     next port if the current one is taken, and the first six take up to half a minute.
     """
     with uwsgi.stop_signals_blocked():
-        threading.Thread(target=_keep_starting, args=(start,), name="replikv start", daemon=True).start()
+        threading.Thread(target=_keep_starting, args=(start, log_failure), name="replikv start", daemon=True).start()
 
 
-def _keep_starting(start: Callable[[], object]) -> None:
-    log, delays = get_logger("cluster"), iter(RETRY_DELAYS_S)
+def _keep_starting(start: Callable[[], object], log_failure: Callable[[Exception], None]) -> None:
+    delays = iter(RETRY_DELAYS_S)
     delay_s: float | None = AFTER_FORK_S
     while True:
         time.sleep(delay_s or RETRY_MAX_S)
         try:
             start()
         except (ReplikvError, OSError) as exc:
-            log.error("the peer has failed", reason=str(exc))  # noqa: TRY400  # the traceback adds nothing
+            log_failure(exc)
         else:
             return
         if (delay_s := next(delays, None)) is None and stop_server():

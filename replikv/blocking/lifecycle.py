@@ -29,7 +29,6 @@ from replikv.cluster.states import Use
 from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
 from replikv.process.callers import running_loop
 from replikv.process.expiring import STEP_S
-from replikv.process.logs import get_logger
 from replikv.process.servers import Role, current_role, uwsgi
 from replikv.process.signals import polling_for_signals
 from replikv.store.leadership import LeadershipRound
@@ -177,9 +176,11 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         # worker, so do jobs and a state machine, unless the cluster cannot run beside the parent's.
         config = lifecycle.runner.config
         if lifecycle.registrations.bindings or lifecycle.registrations.callbacks:
-            start_in_background(self._start_on_first_use)
+            start_in_background(self._start_on_first_use, lifecycle.log_failure)
         elif lifecycle.jobs.has_jobs or (config.machine is not None and (config.workers or config.single_host)):
-            start_in_background(lambda: self._start_on_first_use() if current_role() is Role.WORKER else None)
+            start_in_background(
+                lambda: self._start_on_first_use() if current_role() is Role.WORKER else None, lifecycle.log_failure
+            )
 
     def _forget_parent(self) -> None:
         """Discard what a forked child has inherited of its parent's run, in both APIs."""
@@ -196,8 +197,8 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         try:
             self._start_on_first_use()
         except (ReplikvError, OSError) as exc:
-            get_logger("cluster").error("the peer has failed", reason=str(exc))
-            start_in_background(self._start_on_first_use)
+            self._lifecycle.log_failure(exc)
+            start_in_background(self._start_on_first_use, self._lifecycle.log_failure)
 
     def _for_read(self) -> replikv.Cluster:
         if self._lifecycle.starts_on_read:

@@ -18,7 +18,6 @@ from replikv.bridge.supervision import Supervision
 from replikv.cluster.lifecycle import Lifecycle
 from replikv.cluster.states import Use
 from replikv.errors import AddressError, DataDirInUseError
-from replikv.process.logs import get_logger
 from replikv.store.lowlevel.watches import report_failure
 from replikv.store.watches.hub import WatchHub
 
@@ -99,7 +98,7 @@ class SharedRun:
         except Exception as exc:
             # The lifecycle logs the failure itself if it has to stop a server.
             if report.is_logged and not lifecycle.has_server:
-                get_logger("cluster").error("the peer has failed", reason=str(exc))
+                lifecycle.log_failure(exc)
             if (hub := lifecycle.runner.hub) is not None:
                 report.delivered = trio.Event()
                 peer_loop.nursery.start_soon(_tell_subscriptions, hub, exc, report.delivered)

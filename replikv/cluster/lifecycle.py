@@ -20,8 +20,9 @@ from replikv.cluster.environment import is_sandboxed, jobs_variable
 from replikv.cluster.runner import Runner
 from replikv.cluster.states import TRANSITIONS, Mode, State, Use
 from replikv.cluster.unstarted import Api, unstarted_error
-from replikv.errors import ClusterClosedError, ConfigurationError
+from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
 from replikv.jobs.eligibility import Hold, ServerState, Situation, reason_to_hold_jobs
+from replikv.masking import HIDDEN
 from replikv.peer.bootstrap.enrollment import NoClusterError
 from replikv.peer.peer import Peer
 from replikv.process.forked import forked_error
@@ -468,12 +469,21 @@ class Lifecycle:
                 await self.runner.run(started, self.finish_jobs)
         except Exception as exc:
             if run.has_opened and self.has_server:
-                get_logger("cluster").error("the peer has failed", reason=str(exc))
+                self.log_failure(exc)
                 # The server must not keep serving requests without the cluster, unless that is started again.
                 stop_server_when_ready(lambda: run is self._run)
             raise
         finally:
             await self.runner.back_up_last()
+
+    def log_failure(self, error: Exception) -> None:
+        """Log that the peer has failed. The error may come from the application's state machine, so it is masked."""
+        bindings = self.registrations.bindings
+        if bindings and self.runner.config.machine is not None and not isinstance(error, ReplikvError):
+            # ``restore`` can quote a secret from a snapshot that the bound objects have not seen. Show only the stack.
+            get_logger("cluster", redact=lambda _: HIDDEN).exception("the peer has failed", exc_info=error)
+        else:
+            get_logger("cluster").error("the peer has failed", reason=bindings.redact(str(error)))
 
     def _open(self, run: _Run) -> None:
         if self._state is State.STARTING:

@@ -78,7 +78,7 @@ class MachineErrors:
     """Logs the exceptions that one replica's state machine raises."""
 
     def __init__(self, node_id: str, redact: Callable[[str], str], knows_secrets: Callable[[], bool]) -> None:
-        """``knows_secrets`` is false while the log is replayed, when ``redact`` lacks the secrets in the map."""
+        """``knows_secrets`` is false while ``redact`` may lack a secret in the map, as when the log is replayed."""
         self._log = get_logger("machine", clock=trio.current_time, redact=redact, node=node_id)
         self._without_texts = get_logger("machine", clock=trio.current_time, redact=lambda _: HIDDEN, node=node_id)
         self._knows_secrets = knows_secrets
@@ -95,10 +95,11 @@ class MachineErrors:
             return
         log = self._log if knows_secrets else self._without_texts
         log = log.bind(position=position, **({"repeated": repeated} if repeated else {}))
+        # A handler that shows local variables would print the command, or the state.
         if method == "apply":
-            log.exception("state machine refused a command", exc_info=error, level="info")
+            log.exception("state machine refused a command", exc_info=error, level="info", with_variables=False)
         else:
-            log.exception("state machine snapshot failed", exc_info=error)
+            log.exception("state machine snapshot failed", exc_info=error, with_variables=False)
 
 
 def _trim_traceback(error: Exception) -> list[str]:

@@ -325,7 +325,11 @@ class Runner:
         except BaseException:
             storage.close()
             raise
-        errors = MachineErrors(peer.node_id, bindings.redact, lambda: not bindings or link.run is not None)
+        errors = MachineErrors(
+            peer.node_id,
+            bindings.redact,
+            lambda: link.run is not None and bindings.knows_secrets_of(peer.replica.keyspace),
+        )
         self._machines.attach(peer.replica, errors, may_be_inherited=(self._worker or self).config.from_env)
         self.created_peer = peer
         if watchdog is not None:

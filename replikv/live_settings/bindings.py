@@ -40,6 +40,9 @@ __all__ = ["Bindings"]
 UNKNOWN_MAX: Final = 10
 """The maximum number of unknown keys to report per prefix. A key is unknown if it does not match any field."""
 
+REVISIONS_APART_MAX: Final = 100
+"""How many revisions :meth:`Bindings.knows_secrets_of` searches. It is called for every refused command."""
+
 _IGNORED: Final = "It is ignored, and the rest of the value is in effect: put the value without it"
 
 _DELETING_RANGES: Final = frozenset(map(int, (Operation.DELETE_PREFIX, Operation.TRANSACT, Operation.REVOKE)))
@@ -231,6 +234,23 @@ class Bindings:
     def redact(self, error: BaseException | str) -> str:
         """Return an error as text without these bindings' secrets. See :func:`error_text`. Thread-safe."""
         return error_text(error, self)
+
+    def knows_secrets_of(self, keyspace: Keyspace) -> bool:
+        """Return whether the objects have the settings that a replica has, so that :meth:`redact` masks its secrets.
+
+        They may not, if that replica is in the middle of a batch of commands, or belongs to the host's peer. Call this
+        in the peer's event loop, once the objects' cluster is running.
+        """
+        owner = self._owner or self
+        if not self._all:
+            return True
+        if owner._keyspace is None or owner._count < len(self._all):
+            return False
+        ahead = keyspace if keyspace.revision > owner._revision else owner._keyspace
+        since = min(keyspace.revision, owner._revision)
+        if since < max(ahead.floor, ahead.revision - REVISIONS_APART_MAX):
+            return False
+        return not any(change[0] in self._index.fields for _, made in ahead.changes_since(since) for change in made)
 
     def redactor(self) -> Callable[[str], str]:
         """Return a function that replaces the secrets that are known now, and is fast enough for many texts."""

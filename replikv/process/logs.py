@@ -25,7 +25,7 @@ from types import ModuleType
 from typing import Any, Final, Literal
 
 from replikv.process.forks import ForkGuard
-from replikv.process.stand_ins import stand_in_for
+from replikv.process.stand_ins import stand_in_for, without_variables
 
 __all__ = ["CAUSES_MAX", "REPEAT_S", "Logger", "describe", "get_logger"]
 
@@ -91,17 +91,20 @@ class Logger:
         *,
         exc_info: BaseException,
         level: Literal["info", "warning", "error"] = "error",
+        with_variables: bool = True,
         **fields: object,
     ) -> None:
         """Log an exception with its traceback.
 
         An exception that quotes a secret is replaced with a masked copy that has no local variables, and its masked
-        traceback becomes the ``reason`` field.
+        traceback becomes the ``reason`` field. Any other exception is copied only if ``with_variables`` is false.
         """
         error: BaseException | None = exc_info
         try:
             if self._redact is not None and (stand_in := stand_in_for(exc_info, self._redact)) is not None:
                 error, fields["reason"] = stand_in, self._redact(_formatted(exc_info))
+            elif not with_variables:
+                error = without_variables(exc_info)
         except Exception:  # logging must never raise
             error, fields["reason"] = None, f"{type(exc_info).__name__}, which could not be searched for secrets"
         self._write(level, event, fields, error)

@@ -13,7 +13,7 @@ import types
 from collections.abc import Callable, Sequence
 from typing import Final
 
-__all__ = ["stand_in_for"]
+__all__ = ["stand_in_for", "without_variables"]
 
 COPIES_MAX: Final = 32
 """How many exceptions of a chain or group are copied. All of them are searched."""
@@ -33,12 +33,7 @@ def stand_in_for(error: BaseException, redact: Callable[[str], str]) -> Exceptio
 
     The copy has the same type name, files, lines and functions, but no attributes, variables or link to the original.
     """
-    errors, seen = [error], {id(error)}
-    for each in errors:
-        for linked in (*_members(each), each.__cause__, None if each.__suppress_context__ else each.__context__):
-            if linked is not None and id(linked) not in seen:
-                seen.add(id(linked))
-                errors.append(linked)
+    errors = _linked(error)
     try:
         text = _SEPARATOR.join([*map(_message, errors), *map(_details, errors)])
     except Exception:  # raised by the application's class, so handlers could not format it either
@@ -50,6 +45,23 @@ def stand_in_for(error: BaseException, redact: Callable[[str], str]) -> Exceptio
         messages = [""] * len(errors)
     copied = errors[:COPIES_MAX]
     return _copy(error, dict(zip(map(id, copied), messages, strict=False)), _harmless_lines(copied, redact))
+
+
+def without_variables(error: BaseException) -> Exception | None:
+    """Return a copy like :func:`stand_in_for` does, of an exception that needs no masking."""
+    copied = _linked(error)[:COPIES_MAX]
+    return _copy(error, {id(each): _message(each) for each in copied}, _harmless_lines(copied, str))
+
+
+def _linked(error: BaseException) -> list[BaseException]:
+    """Return an exception, followed by its members and causes at any depth."""
+    errors, seen = [error], {id(error)}
+    for each in errors:
+        for linked in (*_members(each), each.__cause__, None if each.__suppress_context__ else each.__context__):
+            if linked is not None and id(linked) not in seen:
+                seen.add(id(linked))
+                errors.append(linked)
+    return errors
 
 
 def _members(error: BaseException) -> Sequence[BaseException]:

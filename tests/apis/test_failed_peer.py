@@ -7,10 +7,12 @@ import gc
 import logging
 import signal
 import threading
+import traceback
 import weakref
 
 import pytest
 from structlog.testing import capture_logs
+from support.banks import Bank
 from support.polling import wait_until
 from support.programs import run_program
 
@@ -227,3 +229,50 @@ def test_a_worker_reports_the_failure_of_its_hosts_peer_once(tmp_path, enter, fo
     source = "import warnings; warnings.simplefilter('ignore', DeprecationWarning)" + PROGRAM
     output = run_program(source.format(enter=enter, forks=forks), tmp_path)
     assert (1, f"[True] {signals}") == (output.count("the peer has failed"), output.splitlines()[-1])
+
+
+@dataclasses.dataclass
+class Live:
+    api_key: str
+
+
+def test_the_logged_failure_masks_a_secret(joining, signals):
+    """The error can come from the application's state machine. Here, the secret is a part of replikv's message."""
+    cluster = joining(blocking)
+    live = cluster.bind("settings/", Live(api_key="not a member of this cluster"))
+    with capture_logs() as logs, pytest.raises(RemovedError, match=live.api_key), cluster:  # noqa: PT012
+        joining.remove()
+        assert cluster.lost.wait(60)
+    (reason,) = [line["reason"] for line in logs if line["event"] == "the peer has failed"]
+    assert (False, True) == (live.api_key in reason, "**********" in reason)
+
+
+def test_the_logged_failure_hides_a_secret_that_arrives_in_a_snapshot(signals):
+    network, secret = MemoryNetwork(), "rotated" + "Zq81"
+
+    class Unreadable(Bank):
+        def restore(self, chunks):
+            if secret.encode() in (state := b"".join(chunks)):
+                raise ValueError(f"unknown account in {state}")
+
+    def peer(name, **options):
+        settings = dataclasses.replace(SETTINGS, trailing_entries=1, snapshot_log_entries=1)
+        return blocking.Cluster(
+            name, address=f"{name}:1", transport=MemoryTransport(network), settings=settings, **options
+        )
+
+    lagging = peer("b", join=["a:1"], learner=True, machine=Unreadable())
+    lagging.bind("settings/", Live(api_key="initial value"))
+    first = peer("a", machine=Bank())
+    with first, capture_logs() as logs, pytest.raises(ValueError, match=secret), lagging:  # noqa: PT012
+        network.partition(["a"], ["b"])
+        first.store.put("settings/api_key", secret)
+        for _ in range(5):
+            first.propose(f"{secret} +1".encode())
+            first.snapshot()
+        network.heal()
+        assert lagging.lost.wait(60)
+
+    (line,) = [line for line in logs if line["event"] == "the peer has failed"]
+    text = repr(line) + "".join(traceback.format_exception(line["exc_info"]))
+    assert (False, True) == (secret in text, "in restore" in text)

@@ -130,6 +130,72 @@ async def test_a_replay_logs_no_message_before_the_stored_secrets_are_known(auto
             assert (False, True) == (secret in text, "in apply" in text)
 
 
+def logged_text(logs):
+    return "".join(repr(line) + "".join(traceback.format_exception(line["exc_info"])) for line in refusals(logs))
+
+
+async def store_a_secret_and_quote_it(cluster):
+    await cluster.store.put("settings/api_key", secret := "rotated" + "Zq81")
+    await refusal(cluster, f"{secret} -1".encode())
+    return secret
+
+
+async def test_a_follower_that_catches_up_logs_no_secret_from_the_same_batch(autojump_clock):
+    async with running(absent="abc") as peers:
+        leader, follower, other = await start_banks(peers)
+        name = follower.status().node_id
+        follower.bind("settings/", Live())
+        peers.network.partition([name], [leader.status().node_id, other.status().node_id])
+        secret = await store_a_secret_and_quote_it(leader)
+        await other.store.barrier()
+        with capture_logs() as logs:
+            peers.network.heal()
+            await follower.store.barrier()
+    assert [name] == [line["node"] for line in refusals(logs)]
+    assert secret not in logged_text(logs)
+
+
+async def test_a_host_that_is_ahead_of_its_worker_logs_no_new_secret(autojump_clock, tmp_path, monkeypatch, nursery):
+    start = starter(tmp_path, monkeypatch, nursery, network := MemoryNetwork())
+    hosting, writer = await start("one", machine=Bank()), await start("one", machine=Bank())
+    hosting.bind("settings/", Live())
+    network.partition(["one.1"], ["one", "one.2"])
+    with capture_logs() as logs:
+        secret = await store_a_secret_and_quote_it(writer)
+    of_host = [line for line in refusals(logs) if line["node"] == "one"]
+    assert (1, False) == (len(of_host), secret in logged_text(of_host))
+
+
+async def test_a_replay_logs_no_message_although_nothing_is_bound_yet(autojump_clock, tmp_path):
+    async with running("a", absent="a", disks=tmp_path) as peers:
+        async with peers.make("a", machine=Bank()) as cluster:
+            secret = await store_a_secret_and_quote_it(cluster)
+        with capture_logs() as logs:
+            async with peers.make("a", machine=Bank()) as cluster:
+                cluster.bind("settings/", Live())
+    assert (1, False) == (len(refusals(logs)), secret in logged_text(logs))
+
+
+async def test_writes_to_other_keys_do_not_hide_the_message(autojump_clock):
+    async with Cluster("a", machine=Bank()) as cluster:
+        cluster.bind("settings/", Live())
+        with capture_logs() as logs:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(cluster.store.put, "other", 1)
+                nursery.start_soon(refusal, cluster, b"ann -1")
+    assert "ann has only 0" in logged_text(logs)
+
+
+async def test_handlers_cannot_read_a_refused_command_from_local_variables(autojump_clock):
+    async with Cluster("a", machine=Bank()) as cluster:
+        with capture_logs() as logs:
+            error = await refusal(cluster, b"ann -1")
+    (line,) = refusals(logs)
+    frames = [frame for frame, _ in traceback.walk_tb(line["exc_info"].__traceback__)]
+    assert ("apply", [{}] * len(frames)) == (frames[-1].f_code.co_name, [frame.f_locals for frame in frames])
+    assert b"ann -1" == error.__cause__.__traceback__.tb_next.tb_frame.f_locals["command"]
+
+
 async def test_the_traceback_of_a_reused_exception_does_not_grow(autojump_clock):
     sold_out = ValueError("sold out")
 
