@@ -7,6 +7,7 @@ import errno
 import functools
 import random
 import ssl
+import types
 import weakref
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple, Self, TypeAlias
@@ -19,7 +20,7 @@ from replikv.process.logs import get_logger
 from replikv.settings import Settings
 from replikv.transport.addresses import Address, is_ip_address, parse_address
 from replikv.transport.authentication import SharedSecret
-from replikv.transport.base import Channel, Hello, Receiver
+from replikv.transport.base import ORIGIN, Channel, Hello, Receiver
 from replikv.transport.binding import is_exposed, listen_failure, may_succeed_later, open_listeners
 from replikv.transport.connection import (
     Connection,
@@ -86,7 +87,8 @@ class TcpTransport(LinkedTransport):
     ``REPLIKV_TLS_CA``, together with ``REPLIKV_TLS_NAMES`` and ``REPLIKV_TLS_CHECK_HOSTNAME``.
 
     Each peer runs a shallow copy of the transport, so all copies share the attributes that a subclass adds. Override
-    ``__copy__`` if they must not.
+    ``__copy__`` if they must not. A copy ignores any method that you replace on the instance, so override it in a
+    subclass instead.
 
     Raises:
         ConfigurationError: a secret is too short, or a context does not require certificates.
@@ -141,10 +143,13 @@ class TcpTransport(LinkedTransport):
     def __copy__(self) -> Self:
         """Return a new transport with the same class and arguments."""
         twin = object.__new__(type(self))
-        vars(twin).update(vars(self))
-        if isinstance(state := object.__getstate__(self), tuple):  # a subclass has __slots__
-            for name, value in state[1].items():
-                setattr(twin, name, value)
+        state = object.__getstate__(self)
+        slots = state[1] if isinstance(state, tuple) else {}  # a subclass may have __slots__
+        for name, value in (vars(self) | slots).items():
+            if isinstance(getattr(type(self), name, None), types.FunctionType):
+                continue  # a wrapper of that method would call the original transport, which does not run
+            is_bound = isinstance(value, types.MethodType) and value.__self__ is self
+            setattr(twin, name, types.MethodType(value.__func__, twin) if is_bound else value)
         twin.__reset()
         return twin
 
@@ -177,7 +182,8 @@ class TcpTransport(LinkedTransport):
         self._log = self._log.bind(node=self._node_id)
         if self._tls is not None:
             # Only a peer that has been a member before can be starting in the middle of a renewal.
-            await self._renewal.reload(self._tls, may_wait=bool(receiver.hello().bound_index))
+            hello = receiver.hello()
+            await self._renewal.reload(self._tls, may_wait=bool(hello.bound_index or hello.attributes.get(ORIGIN)))
         listeners = self._listeners = await self._listen(address)
         try:
             async with trio.open_nursery() as nursery:

@@ -39,8 +39,15 @@ class TlsFiles:
     """A peer's TLS credentials as three PEM files, for ``TcpTransport(tls=...)``.
 
     Peers that use them require TLS 1.3 and a certificate from each other. The files are read when the transport starts
-    and every five seconds after that, so replacing them is all that a renewal takes. While they cannot be loaded, the
-    last good ones stay in use. See docs/security.md.
+    and every five seconds after that, so replacing them is all that a renewal takes. A warning that the certificate
+    expires ends within half a minute of its renewal. See docs/security.md.
+
+    If the new files cannot be loaded, for example because you have replaced the certificate but not yet its key,
+    running processes keep the last good ones, and ``doctor()`` reports the problem within 20 seconds. A member that
+    restarts while the key does not match serves its host's data but cannot write, until you correct the files.
+
+    The ``REPLIKV_TLS_*`` variables name these files for every ``Cluster`` and for ``replikv run``. Single-host
+    clusters, isolated or temporary clusters in tests, and the demo ignore the variables.
 
     Args:
         cert: this peer's certificate, followed by any intermediate certificates.

@@ -32,9 +32,17 @@ class TlsHosts:
         first = ports_in_a_row(6 * len(names))
         self.members = {name: f"{HOST}:{first + 6 * number}" for number, name in enumerate(names)}
         self.files = {name: Credentials(directory, name) for name in names}
+        self._expects = False
+
+    def use_expect(self) -> None:
+        """Bootstrap with ``expect=`` instead of ``members=``."""
+        self._expects = True
 
     def create(self, name: str, variables=None, **arguments) -> Cluster:
-        arguments = {"members": self.members, "data_dir": self._directory / name, "settings": QUICK} | arguments
+        bootstrap = {"members": self.members}
+        if self._expects:
+            bootstrap = {"address": self.members[name], "join": [*self.members.values()], "expect": len(self.members)}
+        arguments = bootstrap | {"data_dir": self._directory / name, "settings": QUICK} | arguments
         with self._monkeypatch.context() as patch:
             for variable, value in (self.files[name].variables | (variables or {})).items():
                 patch.setenv(variable, value)

@@ -1,7 +1,10 @@
 """Each peer on a host runs its own copy of the TcpTransport, and the copy keeps its subclass."""
 
 import copy
+import functools
+import types
 
+import pytest
 from support.polling import until
 from support.ports import ports_in_a_row
 from support.tls_hosts import QUICK
@@ -25,6 +28,20 @@ def test_a_copy_keeps_the_class_and_its_attributes_but_not_the_peers():
     twin = copy.copy(original)
     assert (Labelled, "east", "east") == (type(twin), twin.label, twin.slot)
     assert (original._secret, {}) == (twin._secret, twin._addresses)
+
+
+@pytest.mark.parametrize("bind", [functools.partial, types.MethodType])
+def test_a_copy_never_calls_the_original(bind):
+    """The original does not run, so frames that are sent through it would be lost."""
+    original = Labelled("east")
+    original.stored_method = wrapped = original.set_peer
+    original.set_peer = bind(lambda _, *arguments: wrapped(*arguments), original)
+    twin = copy.copy(original)
+
+    twin.set_peer("b", f"{HOST}:1")
+    twin.stored_method("c", f"{HOST}:2")
+
+    assert ([], ["b", "c"]) == ([*original._addresses], [*twin._addresses])
 
 
 async def test_a_routed_transport_injects_faults_between_a_worker_and_its_host(tmp_path, nursery):

@@ -129,3 +129,10 @@ async def test_the_hostname_check_can_be_replaced_by_tls_names(hosts):
         await cluster.shutdown()
     clusters = await hosts.start_all({"REPLIKV_TLS_CHECK_HOSTNAME": "false", "REPLIKV_TLS_NAMES": "true"})
     assert 1 == await clusters["b"].store.get("k")
+
+
+async def test_a_mismatched_key_stops_the_first_node_of_a_new_cluster(hosts):
+    hosts.files["a"].renew(with_key=False)
+    with pytest.raises(ConfigurationError, match="does not match the key"):
+        async with hosts.create("a", members=None, address=hosts.members["a"], workers=False):
+            pass

@@ -66,7 +66,10 @@ async def test_the_last_valid_files_stay_in_use_even_after_a_takeover(hosts, spo
 
 
 @pytest.mark.slow
-async def test_a_host_that_restarts_in_the_middle_of_a_renewal_waits_for_the_key(hosts):
+@pytest.mark.parametrize("bootstrap", ["members", "expect"])
+async def test_a_host_that_restarts_in_the_middle_of_a_renewal_waits_for_the_key(hosts, bootstrap):
+    if bootstrap == "expect":
+        hosts.use_expect()
     await (await hosts.start_all())["a"].shutdown()
     hosts.files["a"].renew(with_key=False)
     restarted = await hosts.start("a")
@@ -162,3 +165,25 @@ async def test_a_worker_that_has_to_rejoin_waits_for_the_renewal(hosts):
         files.renew()
     await worker.wait_ready()
     assert await worker.store.put("k", 2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("step", "cause"),
+    [
+        (lambda files: files.key.unlink(), "cannot read the TLS key"),
+        (lambda files: files.renew(authority=OTHER_AUTHORITY), "UNKNOWN_CA"),
+    ],
+    ids=["missing key", "new CA"],
+)
+async def test_a_worker_that_waits_for_a_renewal_survives_its_intermediate_steps(hosts, step, cause):
+    await hosts.start_all()
+    hosts.files["a"].renew(with_key=False)
+    waiting = await hosts.start("a")
+    step(hosts.files["a"])
+    await until(lambda: finding(waiting, cause))
+    assert 1 == waiting.store["k"]
+
+    hosts.files["a"].renew()
+    await waiting.wait_ready()
+    assert await waiting.store.put("k", 2)

@@ -108,7 +108,7 @@ class Joiner:
         self.rejection: AuthenticationError | None = None
         """Set if no address accepted this peer's credentials in the last round, and at least one rejected them."""
         self.awaits_renewal = False
-        """Whether :attr:`rejection` is due to a certificate that has expired or is being replaced."""
+        """Whether a certificate has expired or is being replaced, and no address has accepted this peer since."""
         self._previous_incarnation = previous_incarnation
         self._recognizes = recognizes
         self._reason_suffix = f" ({rejoin_reason})" if rejoin_reason else ""
@@ -231,7 +231,8 @@ class Joiner:
         errors = [answer for answer in answers if isinstance(answer, Exception)]
         rejections = [error for error in errors if is_rejection(error)] if len(errors) == len(answers) else []
         renewals = [error for error in rejections if isinstance(error.__cause__, RenewalNeededError)]
-        self.awaits_renewal = bool(renewals)
+        # The files are replaced one by one and host by host, so a renewal can pass through other rejections.
+        self.awaits_renewal = bool(renewals) or (self.awaits_renewal and len(errors) == len(answers))
         reason = _unreachable((renewals or rejections)[-1]).reason if rejections else ""
         self.rejection = AuthenticationError(reason) if reason else None
         is_outage = self.awaits_renewal and (self._loader is not None or bool(self._cluster_id))

@@ -9,6 +9,7 @@ import enum
 from collections.abc import Mapping
 from typing import Final
 
+from replikv.transport.base import ORIGIN
 from replikv.transport.tls import HOST_CERTIFICATE
 
 __all__ = [
@@ -113,8 +114,6 @@ PREVIOUS_INCARNATION: Final = "former"
 whose membership records that incarnation. Not stored in the membership."""
 NAME: Final = "cluster"
 """The attribute that holds ``settings.cluster_name``, if set. Restarting without a name keeps the recorded name."""
-ORIGIN: Final = "origin"
-"""The attribute that holds the cluster's origin. Empty until the peer learns it, and absent in earlier releases."""
 PARTNER: Final = "partner"
 """The attribute that each voter in a two-voter cluster uses to report the other voter's incarnation (see
 ``disk_rollback.py``). Sent in hellos only."""
