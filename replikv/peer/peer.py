@@ -326,6 +326,11 @@ class Peer:
                 )
             error = UnavailableError(f"no backup was written: {exc}. With local=True, {advice}")
             raise with_cli_message(error, f"no backup was written: {cli_message(exc)}. With --local, {advice}") from exc
+        if self.access.is_waiting and self.replica.predecessor is not None:
+            raise UnavailableError(
+                "no backup was written: this worker inherited a state machine that is newer than its copy of the map;"
+                " use 'replikv backup --local' to back up the host's peer instead"
+            )
         backup = await back_up(self.replica, self.identity, path)
         get_logger("backup").info("backup taken", path=os.fspath(path), revision=backup.revision, keys=backup.keys)
         return backup

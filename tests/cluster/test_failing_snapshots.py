@@ -63,9 +63,11 @@ async def test_the_peers_keep_their_last_good_snapshot_and_the_log_after_it(auto
             await trio.sleep(30)
         assert good == (files_in(tmp_path / "a/snapshots"), image_of(peers["a"]).first_index())
         failures = [
-            (line["node"], line["log_level"], type(line["exc_info"])) for line in logs if FAILED == line["event"]
+            (line["node"], line["log_level"], type(line["exc_info"]).__name__)
+            for line in logs
+            if FAILED == line["event"]
         ]
-        assert [(name, "error", TypeError) for name in "abc"] == sorted(failures)
+        assert [(name, "error", "TypeError") for name in "abc"] == sorted(failures)
         for name in "abc":
             (problem,) = peers[name].doctor(notices=False)
             assert problem.startswith(f"{name} cannot take snapshots, because {RAISED}")

@@ -12,9 +12,20 @@ from support.clusters import peer_of
 from support.polling import until
 from support.workers import MEMBERS, Total, start_hosts, starter
 
-from replikv import Cluster, ClusterClosedError, Member, MemoryNetwork, MemoryTransport, ReplikvError, UnavailableError
+from replikv import (
+    Cluster,
+    ClusterClosedError,
+    Member,
+    MemoryNetwork,
+    MemoryTransport,
+    ReplikvError,
+    Settings,
+    UnavailableError,
+)
+from replikv.cluster.workers.slots import open_lock
 from replikv.control.local import discard
 from replikv.control.operations import Operations, call
+from replikv.peer.membership.readiness import STARTING_TIMEOUTS
 
 HOST_C, OTHER_HOSTS = ["c", "c.1", "c.2"], ["a", "a.1", "a.2", "b", "b.1"]
 
@@ -143,3 +154,26 @@ async def test_a_waiting_call_fails_as_soon_as_the_worker_shuts_down(autojump_cl
         await trio.sleep(1)
     with pytest.raises(ClusterClosedError):
         worker.store["key"]
+
+
+async def test_it_keeps_serving_while_the_previous_worker_holds_the_directory(
+    autojump_clock, tmp_path, monkeypatch, nursery, network
+):
+    """On a hung disk, a worker that runs 0.6.0 frees its slot, but keeps the directory locked until it exits."""
+    start = starter(tmp_path, monkeypatch, nursery, network)
+    workers = await start_hosts(start)
+    await workers["c.1"].store.put("key", 1)
+    await trio.sleep(2)
+    network.partition(HOST_C, OTHER_HOSTS)
+    await trio.sleep(8)
+    waiting = await start("c", machine=Total())
+
+    await workers["c.1"].shutdown()
+    with contextlib.closing(open_lock(tmp_path / "c")) as lock:
+        assert lock.try_lock()
+        await trio.sleep(2 * STARTING_TIMEOUTS * Settings().connect_timeout_s)
+        assert 1 == waiting.store["key"]
+    network.heal()
+
+    await waiting.wait_ready()
+    assert await waiting.store.put("key", 2)

@@ -31,7 +31,7 @@ async def restart_as_forked_child(nursery, worker):
 
 
 async def test_a_forked_worker_without_a_quorum_keeps_a_state_that_is_newer_than_its_hosts(
-    autojump_clock, start, network, nursery
+    autojump_clock, start, network, nursery, tmp_path
 ):
     workers, machine = await start_hosts(start), Total()
     worker = await start("c", machine=machine)
@@ -42,6 +42,8 @@ async def test_a_forked_worker_without_a_quorum_keeps_a_state_that_is_newer_than
     network.partition(["c", "c.1", "c.2"], ["a", "a.1", "a.2", "b", "b.1"])
     await restart_as_forked_child(nursery, worker)
     assert 5 == machine.total
+    with pytest.raises(UnavailableError, match="newer than its copy of the map"):
+        await worker.backup(tmp_path / "torn.backup", local=True)
     await workers["a.1"].propose(b"4")
     network.heal()
     await worker.wait_leader()

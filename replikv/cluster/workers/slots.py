@@ -258,7 +258,8 @@ class WorkerSlots:
             if self._host_peer.was_member and not had_peer:
                 return
             waited_s = trio.current_time() - began
-            if waited_s >= limit_s and not (self._host_peer.was_member or self._is_host_needed):
+            is_serving = (peer := self._own_peer()) is not None and (peer.access.is_open or peer.access.is_waiting)
+            if waited_s >= limit_s and not (self._host_peer.was_member or is_serving):
                 return
             if waited_s >= settings.shutdown_timeout_s:
                 reason = "another process still has the data directory locked; check for a hung or very slow disk"

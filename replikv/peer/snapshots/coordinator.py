@@ -184,6 +184,7 @@ class SnapshotCoordinator:
         that a worker that ``replays`` can do without the StateMachine's snapshot.
         """
         while True:
+            self._check_open()  # a peer that rejoins has discarded its log
             image = self._storage.image
             snapshot = image.snapshot()
             if snapshot.index >= index:
