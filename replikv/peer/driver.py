@@ -163,6 +163,7 @@ class Driver:
             randomness.getrandbits(62),
             self.settings_keeper.expect_ttl_write,
             self.wake,
+            self.voter_manager.prepare_for_writes,
         )
         self.lease_handover = LeaseHandover(self, self._proposer)
         node.raft.before_transfer = self.lease_handover.checkpoint

@@ -137,6 +137,8 @@ class LeaderContact:
         """Return :attr:`leaderless_s`, but from before the last pause unless a leader outlasted it by ``confirm_s``.
 
         A peer that has just resumed briefly believes that it still has a leader, which resets :attr:`leaderless_s`.
+        Messages that were delayed have the same effect after a partition, so two absences with less than ``confirm_s``
+        between them count as one.
         """
         began, ended = self._gap
         now, leaderless_s = trio.current_time(), self.leaderless_s

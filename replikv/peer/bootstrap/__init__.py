@@ -9,7 +9,9 @@ A peer that has neither ``members=`` nor ``join=`` bootstraps a single-voter clu
   the data of one has to be discarded. With ``join=``, the empty members wait instead. The same happens if most of the
   initial members are in memory, and restart together while partitioned from the others.
 - A disk is lost before the first leader has recorded the members' incarnations, and the members that knew the old disk
-  restart too. The empty peer then counts as the original.
+  restart too. The empty peer then counts as the original. No write is lost, because none precedes that entry.
+- With ``members=`` alone, a member misses the bootstrap, so its incarnation is recorded later. If it then loses its
+  disk while the only other reachable member lacks that entry, the two can elect a leader that lacks a write.
 - A peer was removed or has moved, and was out of touch while all the others moved. Neither side knows where the other
   is, and ``doctor()`` reports the others as unreachable. Restart the peer with their addresses, or use a hostname in
   ``join=``.

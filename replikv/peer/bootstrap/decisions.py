@@ -101,6 +101,7 @@ class Decisions:
         silent_s = contact.leaderless_across_pause_s(confirm_s=election_s) if cause_forgotten else contact.leaderless_s
         # If the previous worker was interrupted while rejoining, this run has to finish that, as after a restart.
         continues = self._config.taken_over and not self._removed_before
+        log = runtime.driver.node.raft.log
         return Situation(
             volatile=kind.is_volatile,
             addressed=bool(self._config.addresses),
@@ -108,7 +109,8 @@ class Decisions:
             expires=settings.member_remove_after_s is not None,
             removed_before=self._removed_before,
             unused=runtime.unused,
-            empty_log=not runtime.driver.node.raft.log.last_index(),
+            # A restore puts its data in a snapshot that precedes the incarnations.
+            no_writes=not log.last_index() or (not log.snapshot().index and runtime.admission.precedes_writes()),
             has_origin=bool(runtime.admission.origin),
             alone=runtime.admission.membership.ids == {self._node_id},
             bootstrapping=runtime.driver.bootstrapping,

@@ -10,7 +10,7 @@ removed on request                          fails with RemovedError if it was ru
                                             arguments ask for that
 removed for a reason no longer known        rejoins if it has configured addresses and ``expires`` or ``replaces``, and
                                             has not caught up since it started; otherwise as on request
-its node id is bound to other data          rejoins if it is in-memory, has an empty log and ``replaces`` is set, has
+its node id is bound to other data          rejoins if it is in-memory, has no writes and ``replaces`` is set, has
                                             an older disk, or was interrupted while joining; otherwise fails with
                                             WrongClusterError, once it is leaderless if the refusing peer is unbound
 it lacks entries that it acknowledged       rejoins; if it is one of two voters, stays and forces an election
@@ -70,8 +70,10 @@ class Situation:
     # -- the peer's data --
     unused: bool = False
     """Whether the peer has never voted and has an empty log, so that the cluster does not depend on it."""
-    empty_log: bool = False
-    """Whether the peer has no entries to lose. It may have voted, or heard from a leader."""
+    no_writes: bool = False
+    """Whether the peer has no writes to lose, because it has no snapshot, and its log is empty or ends before the entry
+    that records the initial members' incarnations (``Admission.precedes_writes``). It may have voted, or heard from a
+    leader."""
     has_origin: bool = False
     """Whether the peer knows its cluster's origin, a unique id by which peers of the same cluster recognize each
     other."""
@@ -157,8 +159,8 @@ def decide_on_refusal(situation: Situation, reason: str, message: str, *, recogn
     # the time. If the newer incarnation is running, the leader refuses to return the node id to this peer.
     if recognized and not situation.unused:
         return Rejoin("its disk was rolled back: the cluster has recorded a newer data directory for it", outdated=True)
-    if situation.empty_log and situation.replaces:  # it has no way of recognizing the members
-        return Rejoin("the cluster has recorded another data directory for this peer, whose log is empty")
+    if situation.no_writes and situation.replaces:  # it has no way of recognizing the members
+        return Rejoin("the cluster has recorded another data directory for this peer, whose log has no writes")
     # After an interrupted join, the data directory that the cluster has recorded may be the one that this peer itself
     # was joining with.
     if situation.removed_before and situation.may_join and not situation.has_known_leader:

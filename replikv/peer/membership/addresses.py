@@ -215,7 +215,7 @@ class AddressBook:
         for hello in self._admission.moved():
             if self.connected(hello.node_id):
                 frame = encode_moved(Moved(hello.node_id, hello.incarnation, hello.address))
-                for node_id in self._recorded.keys() - {hello.node_id}:
+                for node_id in sorted(self._recorded.keys() - {hello.node_id}):
                     self._transport.send(node_id, frame)
 
     def addresses(self) -> list[str]:

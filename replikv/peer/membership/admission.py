@@ -147,6 +147,8 @@ class Admission:
         # lost its disk must not vote in them. Once the entry is applied, only the membership counts, because the member
         # may have been removed since.
         self._logged: dict[str, tuple[int, str]] = {}
+        self.last_voter_binding = (0, 0)
+        """The index and term of the last entry that recorded a voter's incarnation. It may have been overwritten."""
         # The index of the last entry in the log that may change the voters.
         self._voters_change_at = 0
         # Maps each removed node that has not been added back to whether it was removed for being unreachable. The
@@ -177,6 +179,8 @@ class Admission:
         for change in MembershipChange.decode(entry.data).changes:
             if change.incarnation is not None:
                 self._logged[change.node_id] = (entry.index, change.incarnation)
+                if self.membership.is_voter(change.node_id):
+                    self.last_voter_binding = (entry.index, entry.term)
             of_voter = change.kind is not ChangeKind.UPDATE and self.membership.is_voter(change.node_id)
             if of_voter or change.kind is ChangeKind.ADD_VOTER:
                 self._voters_change_at = max(self._voters_change_at, entry.index)
@@ -374,6 +378,15 @@ class Admission:
         """
         bound = self._bound(node_id)
         return bound[1] if bound is not None else self._claimed.get(node_id, (0, ""))[1]
+
+    def precedes_writes(self) -> bool:
+        """Return whether there are several voters, and the log records none of their incarnations yet.
+
+        Such a log has no writes, unless their leader ran 0.6.0 or earlier (``VoterManager.prepare_for_writes``). An
+        entry that has been overwritten may still count as a record.
+        """
+        voters = self.membership.voters
+        return len(voters) > 1 and not any(map(self._bound, voters))
 
     def recognizes(self, hello: Hello) -> bool:
         """Return whether the peer definitely belongs to this cluster, meaning that it has the same origin.

@@ -124,7 +124,7 @@ class Announcements:
                 async with trio.open_nursery() as nursery:
                     if runtime.running and self._recorded(own) != set(self._active):
                         runtime.admission.changes += 1  # if this peer is the leader, make it recheck its own hello
-                        for node_id in runtime.admission.membership.voters - {own}:
+                        for node_id in sorted(runtime.admission.membership.voters - {own}):
                             if runtime.address_book.connected(node_id):
                                 nursery.start_soon(runtime.greet, node_id)
             with trio.move_on_after(runtime.settings.election_timeout_s):

@@ -3,6 +3,7 @@
 A request describes the target configuration rather than a step, so it is idempotent. Retrying also reveals the outcome
 of a request whose response was lost. The leader makes one change at a time, and rejects a change that would lose the
 quorum unless it is forced. An operator's change is rejected while another is in progress, whereas joins are queued.
+A forced change overtakes that queue, because a pod that gives up its vote exits when its shutdown timeout expires.
 
 A voter with a hung disk still responds to heartbeats, and a change cannot be undone once it is in the log. Before
 changing the voters, the leader therefore appends a probe and counts only the voters that have persisted it
@@ -94,6 +95,8 @@ class MembershipChanges:
         self._change_lock = trio.Lock()
         # Whether an operator's change is pending. A second operator request fails instead of waiting.
         self._change_requested = False
+        # Set while that change is a forced one, for which a shutdown may be waiting, or has kept one out.
+        self._urgent = trio.Event()
         self._demotion_probe: DemotionProbe | None = None
         self._log = get_logger("membership", node=identity.node_id)
 
@@ -226,6 +229,8 @@ class MembershipChanges:
             return self._check_cluster_id(request.cluster_id, "the caller") or self._accepted()
         if isinstance(request, JoinRequest):
             return await self._run_exclusively(self._join, request, deadline)
+        if request.forced:
+            self._urgent.set()  # this also hurries a pending change, which has to finish first
         if self._change_requested:
             return Denied(Denial.LATER, "another membership change is in progress: try again once it has been applied")
         self._change_requested = True
@@ -233,12 +238,18 @@ class MembershipChanges:
             return await self._run_exclusively(self._make_change, request, deadline)
         finally:
             self._change_requested = False
+            if self._urgent.is_set():
+                self._urgent = trio.Event()
 
     async def _run_exclusively(
         self, handler: Callable[[T, float], Awaitable[Answer]], request: T, deadline: float
     ) -> Answer:
+        is_join = isinstance(request, JoinRequest)
         with trio.move_on_at(deadline) as waiting:
             await self._change_lock.acquire()
+            while is_join and self._urgent.is_set() and self._has_staying_member():
+                self._change_lock.release()  # the lock is fair, so this join moves to the end of the queue
+                await self._change_lock.acquire()
         if waiting.cancelled_caught:
             return Denied(Denial.LATER, "timed out waiting for earlier membership changes: try again")
         try:
@@ -248,6 +259,12 @@ class MembershipChanges:
         finally:
             self._change_lock.release()
 
+    def _has_staying_member(self) -> bool:
+        """Return whether a running member can keep the data. If not, a join is as urgent as a shutdown."""
+        admission = self._driver.admission
+        staying = filter(admission.is_promotable, admission.membership.ids)
+        return any(each == self._identity.node_id or self._transport.is_connected(each) for each in staying)
+
     async def _wait_current(self, deadline: float) -> bool:
         """Wait until every membership change in the log has been applied.
 
@@ -255,10 +272,22 @@ class MembershipChanges:
         """
         raft = self._driver.node.raft
         with trio.move_on_at(deadline):
-            while raft.role is Role.LEADER and raft.pending_membership_index > raft.log.applied:  # noqa: ASYNC110  # no event
-                await trio.sleep(self._settings.heartbeat_interval_s)
+            while raft.role is Role.LEADER and raft.pending_membership_index > raft.log.applied:
+                await self._pause()
             return True
         return False
+
+    async def _pause(self) -> None:
+        """Sleep before checking again whether a change can be proposed.
+
+        The leader may propose an automatic change on every tick, so checking once per tick can miss every gap between
+        them. A forced change has no time for that, and neither has the join that it is waiting for.
+        """
+        if self._urgent.is_set():
+            await trio.sleep(self._settings.heartbeat_interval_s / 10)
+        else:
+            with trio.move_on_after(self._settings.heartbeat_interval_s):
+                await self._urgent.wait()
 
     async def _join(self, request: JoinRequest, deadline: float) -> Answer:
         driver = self._driver
@@ -395,10 +424,9 @@ class MembershipChanges:
         If nothing is proposed, return a denial, or an acceptance if the membership already matches the request.
         """
         driver = self._driver
-        grace_until = min(
-            trio.current_time() + GRACE_TIMEOUTS * self._settings.election_timeout_s,
-            deadline - 2 * self._settings.heartbeat_interval_s,  # leave time to send the reason for a rejection
-        )
+        wait_until = trio.current_time() + GRACE_TIMEOUTS * self._settings.election_timeout_s
+        # Leave time to send the reason for a rejection. A pod's demotion uses that time to wait for its probe instead.
+        grace_until = min(wait_until, deadline - 2 * self._settings.heartbeat_interval_s)
         probe = 0
         while (denied := self._not_leading() or (self._check_node_id(join) if join else None)) is None:
             raft = driver.node.raft
@@ -424,8 +452,8 @@ class MembershipChanges:
                     return Denied(Denial.LATER, "the member has restarted since it asked to give up its vote")
                 elif plan := self._plan_demotion(membership, changes):
                     changes, after = plan
-                elif in_grace:
-                    await trio.sleep(self._settings.heartbeat_interval_s / 10)  # a shutdown is waiting
+                elif trio.current_time() < wait_until:
+                    await self._pause()
                     continue
                 else:
                     return Denied(Denial.LATER, "too few of the remaining voters are storing new entries: try again")
@@ -440,7 +468,7 @@ class MembershipChanges:
                             Denial.ELSEWHERE, f"{self._identity.node_id} is transferring leadership before its removal"
                         )
                     index = driver.node.propose_membership(MembershipChange(changes))
-                    self._demotion_probe = None
+                    self._demotion_probe, driver.voter_manager.probe_index = None, 0
                     driver.wake()
                     self._log.info("changing the membership", changes={c.node_id: str(c.kind) for c in changes})
                     return index, raft.term
@@ -452,7 +480,7 @@ class MembershipChanges:
                     return Denied(Denial.INVALID, str(exc))
             except ProposalDroppedError:
                 pass  # temporary: the leader's own change is pending, a transfer is running, or the log is backed up
-            await trio.sleep(self._settings.heartbeat_interval_s)
+            await self._pause()
         return denied
 
     def _plan(self, membership: Membership, changes: _Changes, *, forced: bool, stored: int = 0) -> _Plan:

@@ -19,6 +19,9 @@ only a worker is being replaced, so it always assumes the former.
     waiting for that promotion.
 
 The last voter is not demoted. Neither is a durable voter, because its next process will have all of its data.
+
+The leader makes one change at a time, and an operator's change can wait for two election timeouts before it is
+rejected. If the shutdown timeout expires first, the member exits with its vote, as if it had crashed.
 """
 
 from __future__ import annotations

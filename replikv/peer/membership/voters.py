@@ -324,8 +324,10 @@ class VoterManager:
         self._term = 0
         # The last log index at each tick during the most recent election timeout.
         self._last_indexes: deque[int] = deque(maxlen=settings.election_ticks)
+        # The term in which :meth:`prepare_for_writes` proposed the cluster's first incarnations.
+        self._first_recorded_in = -1
         self.probe_index = 0
-        """Automatic changes wait until this entry is committed, so that they do not delay a pod's shutdown."""
+        """Automatic changes wait until a tick after this entry is committed, so that a pod's demotion goes first."""
         self._log = get_logger("voters")
 
     def tick(self, ticks: int) -> None:
@@ -339,7 +341,9 @@ class VoterManager:
         self._last_indexes.append(raft.log.last_index())
         if raft.pending_membership_index > raft.log.applied or raft.tracker.membership.joint:
             return
-        if raft.log.committed < self.probe_index <= raft.log.last_index():
+        if self.probe_index:
+            if not raft.log.committed < self.probe_index <= raft.log.last_index():
+                self.probe_index = 0
             return
         change = self._unrecorded() or self._role_changes() or self._removals()
         if change is not None:
@@ -347,6 +351,33 @@ class VoterManager:
                 self._node.propose_membership(change)
             except ProposalDroppedError:
                 return
+
+    def prepare_for_writes(self) -> bool:
+        """Make sure that a new cluster's log records the incarnations before its first write. Return whether it does.
+
+        Otherwise, a voter that lost its disk could pass for the original, and elect a member that lacks an acknowledged
+        write. The result is false only on a leader that has to apply another entry first.
+        """
+        raft = self._node.raft
+        if self._first_recorded_in == raft.term or raft.leader != raft.id or self._has_incarnations():
+            return True
+        is_busy = raft.pending_membership_index > raft.log.applied or raft.membership.joint
+        if is_busy or (change := self._admission.unrecorded()) is None:
+            return False
+        try:
+            self._node.propose_membership(change)
+        except ProposalDroppedError:
+            return False
+        self._first_recorded_in = raft.term
+        return True
+
+    def _has_incarnations(self) -> bool:
+        """Return whether the log records a voter's incarnation, or needs none because there is only one voter."""
+        membership = self._admission.membership
+        if len(membership.voters) == 1 or any(membership.members[each].incarnation for each in membership.voters):
+            return True
+        index, term = self._admission.last_voter_binding
+        return index > self._admission.applied_index and self._node.raft.log.matches(index, term)
 
     def _unrecorded(self) -> MembershipChange | None:
         if self._recorded_as_of == self._admission.changes:

@@ -52,7 +52,7 @@ class LoopbackCheck:
             runtime = self._runtime()
             members = {member.address: node_id for node_id, member in runtime.admission.membership.members.items()}
             others = {*members, *self._config.addresses} - {identity.address}
-            resolved = {address: await self._resolve(address) for address in others}
+            resolved = {address: await self._resolve(address) for address in sorted(others)}
             remote = {address: hosts for address, hosts in resolved.items() if is_exposed(hosts)}
             if any(members.get(address) in runtime.driver.voter_manager.last_contact for address in remote):
                 self.findings = []

@@ -74,8 +74,10 @@ class Proposer:
         first_batch: int,
         on_ttl_write: Callable[[], None] = lambda: None,
         wake: Callable[[], None] = lambda: None,
+        prepare_for_writes: Callable[[], bool] = lambda: True,
     ) -> None:
         self._settings = settings
+        self._prepare_for_writes = prepare_for_writes
         self._sizes = sizes
         self._node = node
         self._sender = sender
@@ -179,7 +181,8 @@ class Proposer:
             self._sender.send(sender, encode_refusal(forwarded.batch, self._node.raft.leader))
 
         leads = self._node.raft.role is Role.LEADER
-        if leads and len(packed) <= self._sizes.accepted_bytes_max and not self._is_restoring():
+        too_early = any(command[1] != CommandKind.REGISTER for command in commands) and not self._prepare_for_writes()
+        if leads and len(packed) <= self._sizes.accepted_bytes_max and not (too_early or self._is_restoring()):
             self._forwarded.append(Batch(packed, refuse))
             self.last_forwarder = sender
         else:
@@ -208,6 +211,8 @@ class Proposer:
         registration = proposals.take_registration(self._ticks)
         if registration is not None:
             return Batch(pack_commands([registration]), proposals.registration_lost)
+        if not self._prepare_for_writes():
+            return None
         taken, commands = proposals.take(self._ticks, self._sizes.batch_bytes_max)
         session = proposals.session
         return Batch(commands, lambda: proposals.requeue(taken, session)) if taken else None

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import math
+import sys
+
 import pytest
-from support.simulated import machines
+from support.simulated import can_write, machines
 
 from replikv.raft.membership import ChangeKind, MemberChange, MembershipChange
 from replikv.testing.simulator.network import between
@@ -163,3 +166,85 @@ def test_a_removed_peer_that_rejoins_tells_the_other_voter_of_its_removal():
         assert 1 == simulation.counts["peers ended by RemovedError"]
         assert 2 == len(other.node.raft.membership.voters)
         assert simulation.recover()
+
+
+def elect_first_leader(simulation, hosts):
+    """Start the hosts, and return as soon as the first is the leader, before it has recorded any incarnation."""
+    for host in hosts:
+        host.enable()
+    assert simulation.advance_until(lambda: hosts[0].node and hosts[0].node.raft.log.last_index(), 20.0, 0.001)
+
+
+@pytest.mark.parametrize("writer", [0, 1], ids=["on the leader", "forwarded"])
+def test_the_first_write_survives_a_lost_disk_and_a_restart_of_the_other_members(writer):
+    """Only the incarnations in the second member's log keep the empty peer from electing the third, which lags."""
+    revisions = []
+
+    async def put(process):
+        revisions.append(await process.cluster.store.put("key", "value"))
+
+    with machines(heartbeat_s=1.0, election_heartbeats=5, delay_s=0.0005, jitter_s=0.0005) as (simulation, hosts):
+        first, second, third = hosts
+        elect_first_leader(simulation, hosts)
+        heal = simulation.site.network.partition(between([third], hosts), math.inf, "test")
+        simulation.advance(0.1)
+        hosts[writer].processes[0].spawn(put)
+        assert simulation.advance_until(lambda: revisions, 5.0, 0.001)
+
+        first.lose_disk()
+        second.kill()
+        third.kill()
+        heal()
+        for host in hosts:
+            host.start()
+        simulation.site.network.partition(between([second], [third]), 10.0, "test")
+        simulation.advance(3.0)
+        third.processes[0].do(third.node.driver.node.campaign)
+        simulation.advance(5.0)
+
+        assert not first.node.raft.vote
+        assert can_write(simulation, third, 60.0)
+        assert "value" == third.processes[0].cluster.store["key"]
+
+
+def test_a_leader_whose_first_incarnations_were_overwritten_records_them_again_before_a_write(monkeypatch):
+    with machines(heartbeat_s=1.0, election_heartbeats=5, delay_s=0.0005, jitter_s=0.0005) as (simulation, hosts):
+        first, *others = hosts
+        elect_first_leader(simulation, hosts)
+        simulation.advance(0.1)
+        heal = simulation.site.network.partition(between([first], hosts), math.inf, "test")
+        for _ in range(3):  # so that the incarnations come after the end of the next leader's log
+            first.processes[0].do(lambda: first.node.driver.node.propose(b""))
+        for host in others:  # as if its term ended before its first tick
+            monkeypatch.setattr(host.node.driver.voter_manager, "_unrecorded", lambda: None)
+        assert simulation.advance_until(lambda: any(host.processes[0].cluster.is_leader for host in others), 60.0)
+        second = next(host for host in others if host.processes[0].cluster.is_leader)
+        heal()
+        assert simulation.advance_until(lambda: first.node.raft.log.last_term() == second.node.raft.term, 30.0)
+        second.processes[0].spawn(lambda process: process.cluster.transfer_leadership(first.node_id))
+        assert simulation.advance_until(lambda: first.processes[0].cluster.is_leader, 10.0, 0.0005)
+
+        assert can_write(simulation, first, 0.5)
+        assert all(record.incarnation for record in first.node.raft.membership.members.values())
+
+
+def test_a_disk_that_was_replaced_before_any_incarnation_was_recorded_rejoins():
+    """Its log identifies no other member, so it cannot tell that the peers that refuse it are in its own cluster."""
+    with machines(heartbeat_s=0.5, election_heartbeats=5) as (simulation, hosts):
+        first = hosts[0]
+        elect_first_leader(simulation, hosts)
+        simulation.advance(0.1)
+        real = first.volume
+        first.lose_disk()
+        for host in hosts[1:]:
+            host.kill()
+            host.start()
+        assert can_write(simulation, first, 60.0)
+
+        first.kill()
+        simulation.oracle.lost |= first.volume.incarnations
+        first.insert(real)
+        simulation.oracle.reverted(real.incarnation, first.node_id, sys.maxsize)
+        first.start()
+
+        assert can_write(simulation, first, 60.0)

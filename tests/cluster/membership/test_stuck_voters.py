@@ -140,13 +140,14 @@ async def test_a_pod_keeps_its_vote_if_the_broken_member_is_durable(autojump_clo
 
 
 @pytest.mark.slow
-def test_pods_that_stop_together_on_slow_disks_need_only_one_probe():
+@pytest.mark.parametrize("sync_s", [0.62, 0.7])
+def test_pods_that_stop_together_on_slow_disks_need_only_one_probe(sync_s):
     """Any further write before the first demotion would use up time that the demotions need."""
     with pods() as (simulation, hosts):
         raft = hosts[0].node.raft
         began = raft.log.last_index()
         for host in hosts:
-            host.volume.hang(simulation.now, 0.7)
+            host.volume.hang(simulation.now, sync_s)
         for host in hosts[:2]:
             host.delete(gracefully=True)
         assert simulation.advance_until(lambda: len(raft.membership.voters) < 3, 1.0, 0.001)

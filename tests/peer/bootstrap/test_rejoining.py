@@ -40,7 +40,7 @@ REFUSALS = [
     (Refused.INCARNATION, "unused replaces", "joins"),
     (Refused.INCARNATION, "unused removed_before", "joins"),
     (Refused.INCARNATION, "recognized -unused", "heals"),
-    (Refused.INCARNATION, "empty_log replaces", "joins"),
+    (Refused.INCARNATION, "no_writes replaces", "joins"),
     (Refused.INCARNATION, "removed_before addressed -has_known_leader", "joins"),
     (Refused.INCARNATION, "-bound -leaderless", "stays"),
     (Refused.INCARNATION, "", WrongClusterError),
