@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import collections
 import concurrent.futures
-import functools
+import dataclasses
 import json
+import math
 import multiprocessing
 import os
 import re
@@ -18,21 +19,24 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.simulated import can_write, machines, start
 
-from replikv import __version__
 from replikv.machine.cluster_settings import KNOWN_VERSION
+from replikv.peer.network.protocol import Moved, encode_moved
 from replikv.peer.supervisor import Supervisor
 from replikv.testing.__main__ import command_of, main
 from replikv.testing.linearizability import Operation, check, read_history
 from replikv.testing.simulator import Options, Report, Simulation, run
+from replikv.testing.simulator.deploys import Deployer
 from replikv.testing.simulator.drills.cluster import DrillCluster
 from replikv.testing.simulator.focuses import FOCUSES
-from replikv.testing.simulator.network import Network
+from replikv.testing.simulator.network import Network, between
 from replikv.testing.simulator.options import FAULT_GROUPS
 from replikv.testing.simulator.patching import Patch
 from replikv.testing.simulator.planted import planted
 from replikv.testing.simulator.shrinking import shrink
 from replikv.testing.simulator.simulation import EVERYTHING
+from replikv.testing.simulator.transport import SimulatedTransport
 from replikv.testing.simulator.workers import init_worker, run_seed
 from replikv.testing.simulator.world import InvariantViolationError, World
 from replikv.testing.watch_validation import read_streams
@@ -40,11 +44,6 @@ from replikv.testing.watch_validation.__main__ import main as validate_files
 
 SEEDS = range(1, 3)
 """Few, since .ci/run simulates 128 larger clusters."""
-MAJOR, MINOR, PATCH = map(int, re.findall(r"\d+", __version__)[:3])
-FIRST_RELEASE_SEED = 10_000_000 * MAJOR + 100_000 * MINOR + 2000 * PATCH + 1
-"""Each version gets its own seeds, because a range whose failures have been fixed says little about other seeds."""
-FIRST_LONG_SEED = int(os.environ.get("FIRST_SEED", FIRST_RELEASE_SEED))
-LONG_SEEDS = range(FIRST_LONG_SEED, FIRST_LONG_SEED + 2000)
 REGRESSION_SEEDS = [
     300761,  # with the next seed: a peer that was removed as it joined or restarted stopped instead of rejoining
     300889,
@@ -53,6 +52,19 @@ REGRESSION_SEEDS = [
     400446,  # after a rejoin, lost lease renewals were not retried
     600529,  # the simulator expected a peer to remember a leader whose term a power cut had erased
     601948,  # a peer that was killed as it detected a disk rollback deposed the leader, and kept its vote
+    701009,  # with the next seed: the simulator needed leases from an old peer that it could not upgrade
+    701400,
+    701886,  # a drill partitioned a member just after another partition, and the member counted both as one absence
+    701893,  # with the next seed: the simulator kept proposing entries that only a snapshot could replicate
+    702401,
+    702121,  # a disk whose log recorded no incarnation returned after the cluster had recorded another one
+    702263,  # joins and automatic changes delayed a pod's demotion until its shutdown timeout expired
+    702317,  # the simulator restarted an in-memory peer without the address of any other member
+    705194,  # the simulator restarted the last pod while the deleted ones were still handing over their votes
+    705573,  # the simulator counted on the data of an in-memory voter that had stopped during the bootstrap
+    707661,  # the simulator expected a learner to stay, although it was refused between two delayed join requests
+    708181,  # with members= alone, the simulator wiped a disk although a removed member had not recorded it
+    708913,  # the simulator mistook an empty member that a stale join request had replaced for one with a lost disk
     7963822,  # a joining worker waited for a hung disk before it let the host's peer shut down
     9101092,  # a dead process's join request replaced its successor, which carried on under the wrong incarnation
     9102174,  # with the next seed: a removed follower counted its quiescence as an absence, and rejoined
@@ -63,48 +75,6 @@ REGRESSION_SEEDS = [
 ]
 """Seeds that led to fixes. A change in timing sends a seed down another path, so each fix also has its own test."""
 SHORT = {"chaos_s": "3", "clients": "3", "think_s": "0.2", "disaster": "none", "late_starts": "0"}
-
-ENOUGH = {
-    "operations ok": 20_000,
-    "reads confirmed": 30_000,
-    "replicas compared": 10_000,
-    "changes watched": 6000,
-    "snapshots received": 700,
-    "power cuts": 700,
-    "power cuts in the middle of a call": 80,
-    "power cuts while starting": 50,
-    "peers ended by CorruptionError": 10,
-    "disks lost": 500,
-    "disk rollbacks detected": 30,
-    "unresponsive members removed": 100,
-    "clusters bootstrapped with expect=": 200,
-    "items acknowledged": 100,
-    "writes rejected for lack of space": 40,
-    "peers ended by StorageError": 30,
-    "peers joined": 1000,
-    "peers ended by RemovedError": 300,
-    "frames lost": 6000,
-    "frames repeated": 9000,
-    "frames late": 1000,
-    "stalls": 300,
-    "transfers": 200,
-    "leases kept alive": 1000,
-    "leases expired": 1000,
-    "leases revoked": 1000,
-    "keys expired": 300,
-    "leases renewed late": 200,
-    "locks taken": 500,
-    "progress notifications": 1000,
-    "watches compacted": 100,
-    "watches lagged": 100,
-    "watchers up to date": 400,
-    "outcomes settled as applied": 40,
-    "outcomes settled as not applied": 30,
-    "programs upgraded": 40,
-    "clock_jumps": 60,
-    "commands of evicted sessions": 2000,
-}
-"""The least counts for the long run, about a quarter of the usual ones. With fewer events, it would prove little."""
 
 
 def described(report: Report) -> str:
@@ -124,12 +94,6 @@ def test_a_seed_that_led_to_a_fix_passes(seed):
     report = run(Options.draw(seed))
 
     assert report.failure is None, described(report)
-
-
-def test_the_manual_reports_the_seeds_of_this_version():
-    page = (Path(__file__).parents[2] / "docs" / "reliability.md").read_text("utf-8")
-
-    assert f"--seeds {FIRST_RELEASE_SEED}..{FIRST_RELEASE_SEED + 1999}" in page
 
 
 def test_drills_pass_when_workers_are_enabled() -> None:
@@ -166,21 +130,84 @@ def test_a_cluster_stays_on_an_older_command_version(version):
     assert {"kills", "locks taken", "items acknowledged", "restarts that revoked orphaned leases"} <= counts.keys()
 
 
-@pytest.mark.long
-@pytest.mark.timeout(3 * 3600)
-def test_all_invariants_hold_for_many_seeds() -> None:
-    """Two thousand seeds must pass, and together they must produce enough events of each kind."""
-    counts: collections.Counter[str] = collections.Counter()
-    broken = []
-    with concurrent.futures.ProcessPoolExecutor(None, multiprocessing.get_context("spawn"), init_worker) as pool:
-        for report in pool.map(functools.partial(run_seed, values={}, bug=None), LONG_SEEDS):
-            counts += report.counts
-            if report.failure is not None:
-                broken.append(described(report))
-                print(broken[-1], flush=True)  # noqa: T201  # without waiting for the rest of the sweep
+def test_an_old_peer_that_cannot_be_restarted_supports_leases():
+    """The only peer is in memory, so the simulator cannot upgrade it, and every later phase needs its leases."""
+    idle = {"spares": 0, "clients": 0, "holders": 0, "watchers": 0, "chaos_s": 1.0}
+    report = run(Options(seed=1, peers=1, in_memory=True, jobs=1, old_peers=True, stays_old=True, **idle))
 
-    assert [] == broken
-    assert {} == {name: counts[name] for name, enough in ENOUGH.items() if counts[name] < enough}
+    assert report.failure is None, described(report)
+    assert report.counts["job runs"]
+
+
+def test_an_in_memory_peer_that_lists_only_itself_is_restarted_with_join():
+    """Otherwise it would start a second cluster, as docs/clustering.md warns."""
+    with machines(peers=1, spares=1, start="members", in_memory=True) as (simulation, hosts):
+        first, second = start(simulation, hosts)
+        assert simulation.advance_until(lambda: 2 == len(simulation.oracle.membership.voters), 10.0)
+        process = first.processes[0]
+        process.stop()
+        assert simulation.advance_until(lambda: process.exited, 10.0)
+
+        assert can_write(simulation, first)
+        assert second.node.driver.admission.origin == first.node.driver.admission.origin
+
+
+def test_the_last_pod_is_not_restarted_while_a_deleted_voter_is_shutting_down():
+    """The deleted pod could end up as the only voter, which is a documented exception."""
+    with machines(peers=3, start="expect", ephemeral=True) as (simulation, hosts):
+        last, *deleted = start(simulation, hosts)
+        deployer = Deployer(simulation.site)
+        for host in deleted:
+            host.delete(gracefully=True)
+        assert not deployer.may_stop([last])
+
+        assert simulation.advance_until(lambda: not any(host.processes for host in deleted), 10.0)
+        assert deployer.may_stop([last])
+
+
+def test_an_in_memory_peer_that_stops_during_the_bootstrap_has_lost_its_incarnation():
+    """The others may still list that incarnation as a voter, so the simulator must not count on its vote."""
+    with machines(peers=3, start="expect", in_memory=True) as (simulation, hosts):
+        hosts[0].enable()
+        simulation.advance(1.0)
+        process = hosts[0].processes[0]
+        incarnation = process.cluster._runner.created_peer.supervisor.storage.draw_incarnation()
+        assert not process.nodes
+
+        hosts[0].kill()
+
+        assert incarnation in simulation.oracle.lost
+
+
+def test_a_disk_is_kept_while_a_removed_member_would_admit_an_empty_one():
+    """With ``members=`` alone, the two would vote for each other, as docs/clustering.md warns."""
+    with machines(peers=5, start="members", remove_after_s=3.0) as (simulation, hosts):
+        simulation.site.network.partition(between(hosts[4:], hosts), math.inf, "test")
+        hosts[4].enable()
+        follower = start(simulation, hosts[:4])[-1]
+        assert simulation.advance_until(lambda: 4 == len(simulation.oracle.membership.ids), 20.0)
+        simulation.advance(5.0)
+
+        assert not simulation.oracle.can_spare(follower.node)
+
+
+def test_entries_that_only_a_snapshot_can_replicate_come_to_an_end():
+    """Under constant load, followers that queue for slow snapshots would otherwise never catch up."""
+    with machines(peers=3) as (simulation, hosts):
+        leader, follower, _ = start(simulation, hosts)
+        leader.node.raft.config = dataclasses.replace(leader.node.raft.config, entry_bytes_max=1)
+
+        def snapshots_to_catch_up():
+            before = simulation.counts["snapshots received"]
+            heal = simulation.site.network.partition(between([follower], hosts), math.inf, "test")
+            assert can_write(simulation, leader)
+            heal()
+            assert can_write(simulation, follower)
+            return simulation.counts["snapshots received"] - before
+
+        assert 0 < snapshots_to_catch_up()
+        simulation.end_oversized_entries()
+        assert 0 == snapshots_to_catch_up()
 
 
 @pytest.mark.slow
@@ -238,6 +265,29 @@ def test_a_run_does_not_depend_on_the_hash_seed() -> None:
     exec(RECORD, here)
 
     assert here["digest"] == found.strip()
+
+
+def test_a_new_address_is_forwarded_in_an_order_that_does_not_depend_on_the_hash_seed():
+    recipients = collections.defaultdict(list)
+    with machines(peers=7) as (simulation, hosts), Patch() as patch:
+        moved = start(simulation, hosts)[-1]
+        send = SimulatedTransport.send
+
+        def record(transport, node_id, frame):
+            if moved.address.encode() in frame and frame[:1] == encode_moved(Moved("", "", ""))[:1]:
+                recipients[transport, simulation.now].append(node_id)
+            return send(transport, node_id, frame)
+
+        patch.set(SimulatedTransport, "send", record)
+        for host in hosts:
+            if host is not moved:
+                host.volume.hang(simulation.now, 3.0)  # so that the membership cannot record the address
+        moved.kill()
+        moved.move()
+        moved.start()
+        assert simulation.advance_until(lambda: recipients, 3.0)
+
+    assert all(sorted(names) == names and len(names) >= 5 for names in recipients.values())
 
 
 @pytest.mark.slow

@@ -24,8 +24,14 @@ class Deployer:
         self._busy = False
 
     def may_stop(self, hosts: list[Host]) -> bool:
-        """Return whether these hosts may restart simultaneously, which is always the case if they have disks."""
-        return not self._world.options.in_memory or self._may_delete(hosts)
+        """Return whether these hosts may restart simultaneously.
+
+        Hosts with disks may, unless that could leave a deleted pod as the only voter of an undisturbed cluster.
+        """
+        site, options = self._site, self._world.options
+        voters = site.oracle.membership.voters
+        is_handing_over = options.undisturbed and any(host.deleted and host.node_id in voters for host in site.hosts)
+        return not (options.in_memory or is_handing_over) or self._may_delete(hosts)
 
     def _may_delete(self, hosts: list[Host]) -> bool:
         """Return whether these hosts may shut down simultaneously and lose their data.

@@ -349,8 +349,11 @@ class Host(BaseHost):
             process.mount.close()
             process.finish()
             self.site.network.close_all(process)
-            self.site.oracle.lost.update(node.incarnation for node in process.nodes.values() if node.volume is None)
+            self.site.oracle.lost |= process.volatile_ids
             self.world.after(self.random.choice((0.1, 0.3, 1.0, 4.0)) * self.random.uniform(0.5, 1.5), self.start)
+        if self.world.options.in_memory and len(self.site.initial_hosts) == 1:
+            # With members= that lists only itself, it would start a second cluster (docs/clustering.md).
+            self.joins |= bool(self.site.oracle.membership.ids - {self.node_id})
         if not self.processes:
             self.volume.disk.kill()
             if self.deleted and self in self.site.hosts:

@@ -248,7 +248,8 @@ class Options:
     old_peers: bool = _sometimes(0.25)
     """Whether some peers start out on an earlier release that does not support the newest commands."""
     old_version: int = 0
-    """The highest command version that those peers support. The seeds use each version but the newest."""
+    """The highest command version that those peers support. The seeds use each version but the newest. An
+    in-memory peer may never be upgraded, so it supports at least version 1, which has leases, as all releases do."""
     stays_old: bool = False
     """Whether those peers, which then include the first host, are left on the earlier release for the whole run."""
     history_bytes_max: int = _one_of([64 << 20, 64 << 20, 3000, 20_000], default=64 << 20)

@@ -220,7 +220,8 @@ class Oracle:
         """Return whether the cluster can tolerate the loss of a node's data.
 
         This is true if the node has no data, or if the other members can form a quorum without it. Without ``join=``,
-        an empty peer relies on being refused, so every member must also have recorded the node's incarnation.
+        an empty peer relies on being refused, so every member must also have recorded the node's incarnation. That
+        includes a removed member whose log still lists the node.
         """
         if node is None or not node.raft.term:
             return True
@@ -230,6 +231,10 @@ class Oracle:
             bound_index = self.membership.members[node.node_id].bound_index
             for one in map(self.nodes.get, self.membership.ids):
                 if one is None or (one.durable.hard_state.commit < bound_index and one.incarnation not in self.lost):
+                    return False
+            for one in self.nodes.values():
+                record = one.raft.membership.members.get(node.node_id)
+                if record is not None and not record.incarnation and one.incarnation not in self.lost:
                     return False
         return self.has_majority(node.incarnation)
 

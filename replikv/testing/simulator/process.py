@@ -53,6 +53,8 @@ class Process(BaseProcess):
         self.mount = Mount(volume, self)
         self.nodes: dict[str, ObservedNode] = {}
         """The process's peers, by node id. A worker process may have two."""
+        self.volatile_ids: set[str] = set()
+        """Includes the incarnations of the in-memory peers, which can become members before they start to run."""
         self.old = old
         self.oracle = oracle
         self.busy = host.random.random() < self.world.options.busy
@@ -178,9 +180,13 @@ class Process(BaseProcess):
         def new_id() -> str:
             return f"{random.getrandbits(128):032x}"
 
+        def new_volatile_id() -> str:
+            self.volatile_ids.add(drawn := new_id())
+            return drawn
+
         return System(
             random=lambda: Random(random.getrandbits(64)),  # noqa: S311  # a function of the seed
-            new_id=new_id,
+            new_id=new_volatile_id,
             disk=partial(CheckedStorage, mount, new_id=new_id),
             filesystem=lambda: mount,  # type: ignore[arg-type, return-value]
             lease_notes=partial(LeaseNotes, files=SimulatedNoteFiles(mount)),
@@ -202,7 +208,9 @@ class Process(BaseProcess):
     def _replica(self, machine: StateMachine | None) -> Replica:
         replica = Replica(machine)
         if self.old:
-            replica.supported_versions = Versions(self.world.options.old_version, replica.supported_versions.machine)
+            options = self.world.options
+            version = max(options.old_version, 1) if options.in_memory else options.old_version
+            replica.supported_versions = Versions(version, replica.supported_versions.machine)
         return replica
 
     def _observer(self, driver: Driver, storage: Storage) -> Observer:

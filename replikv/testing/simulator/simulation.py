@@ -10,6 +10,7 @@ import collections
 import contextlib
 import dataclasses
 import datetime
+import math
 import types
 import uuid
 from collections.abc import Iterator
@@ -25,6 +26,7 @@ from replikv.peer.requests import lease_clock
 from replikv.peer.snapshots import backup, continuous, receiving
 from replikv.process import stalls
 from replikv.process.logs import Logger
+from replikv.raft import replication
 from replikv.recipes.jobs import attempts, job
 from replikv.storage import backups, generations
 from replikv.testing.linearizability import Operation, check, check_revisions
@@ -120,6 +122,7 @@ class Simulation(World):
         self._sites = [site]
         self._ledger = QueueLedger()
         self._chaos: Chaos | None = None
+        self._last_oversized = math.inf  # a log index; see end_oversized_entries
         self.clients = [Client(site, f"c{number + 1}") for number in range(options.clients)]
         self.watchers = [Watcher(site, f"w{number + 1}") for number in range(options.watchers)]
         for number in range(options.holders):
@@ -187,6 +190,12 @@ class Simulation(World):
 
         with deterministic_trio(self), Patch() as patch:
             patch.set(Logger, "_write", write)
+            too_large = replication._too_large
+            patch.set(
+                replication,
+                "_too_large",
+                lambda raft, entry: entry.index <= self._last_oversized and too_large(raft, entry),
+            )
             if self.options.slow_transfers:
                 patch.set(receiving, "WRITE_BYTES", 256)
             # These diagnostics read real clocks, which must not influence a run.
@@ -251,6 +260,14 @@ class Simulation(World):
         patch.set(job, "LATE_S", LATE_S)
         patch.set(job, "CRASH_REPEATS", CRASH_REPEATS)
 
+    def end_oversized_entries(self) -> None:
+        """Exempt future entries from the artificially low size limits of ``own_limits``.
+
+        Real peers learn each other's limits and stay below them, so only finitely many entries are too large to send.
+        With an endless supply, a lagging follower could need one snapshot after another.
+        """
+        self._last_oversized = min(self._last_oversized, self.oracle.committed_index)
+
     def recover(self) -> bool:
         """Check that the cluster fully recovers within the time limit. Return False if faults destroyed a majority."""
         began, options = self.now, self.options
@@ -269,6 +286,8 @@ class Simulation(World):
         while self.now < began + options.calm_s:
             committed = self.oracle.committed_index
             self.advance(0.5)
+            if self.now > began + options.calm_s / 3:
+                self.end_oversized_entries()
             leader = self.site.leader()
             reason = "there is no leader" if leader is None else self._unhealthy_reason(leader, answered, committed)
             if leader is not None or self.oracle.has_majority():

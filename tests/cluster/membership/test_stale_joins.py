@@ -6,8 +6,10 @@ import pytest
 from support.simulated import can_write, machines, start
 
 from replikv import WrongClusterError
+from replikv.peer.bootstrap.rejoining import Rejoin
 from replikv.peer.membership.messages import JoinRequest
 from replikv.peer.runtime import Runtime
+from replikv.raft.membership import ChangeKind, MemberChange, MembershipChange
 from replikv.testing.simulator.network import between
 
 
@@ -35,6 +37,53 @@ def test_a_peer_that_is_replaced_before_its_first_snapshot_joins_again(monkeypat
         assert answers
         assert simulation.advance_until(lambda: host.node_id in simulation.oracle.membership.voters, 10.0)
         assert host.node.incarnation == simulation.oracle.membership.members[host.node_id].incarnation
+
+
+def test_a_learner_that_delayed_requests_replace_and_add_again_may_rejoin():
+    """A refusal from between the two changes can arrive after the second."""
+    with machines(in_memory=True, voters_max=3, spares=1) as (simulation, hosts):
+        leader, *_ = start(simulation, hosts[:3])
+        [host] = start(simulation, hosts[3:])
+        record = leader.node.raft.membership.members[host.node_id]
+        heal = partition(simulation, host, hosts)
+        for incarnation in ("dead", record.incarnation):
+            add_learner(leader, host, incarnation)
+            simulation.advance(0.1)
+        assert simulation.oracle.is_member(host.node)
+
+        process = host.processes[0]
+        decisions = process.cluster._runner.created_peer.supervisor.runtime.decisions
+        process.do(lambda: decisions._decide(Rejoin("it was refused")))
+        heal()
+
+        assert simulation.advance_until(lambda: record.incarnation != host.node.incarnation, 10.0)
+        assert can_write(simulation, host)
+
+
+def add_learner(leader, host, incarnation):
+    """Make the change that a join request from that incarnation of the host would cause."""
+    attributes = leader.node.raft.membership.members[host.node_id].attributes
+    change = MemberChange(ChangeKind.ADD_LEARNER, host.node_id, host.address, incarnation, attributes)
+    leader.processes[0].do(lambda: leader.node.driver.node.propose_membership(MembershipChange((change,))))
+
+
+def test_an_initial_member_that_is_replaced_before_its_first_entry_joins_again():
+    """Until it is refused, it would answer vote requests. The simulator must not mistake that for a lost disk."""
+    with machines() as (simulation, hosts):
+        host = hosts[2]
+        host.enable()
+        assert simulation.advance_until(lambda: host.node, 1.0)
+        host.node.driver.accepts = lambda message: False
+        leader, _ = start(simulation, hosts[:2])
+        process = host.processes[0]
+        runtime = process.cluster._runner.created_peer.supervisor.runtime
+        assert simulation.oracle.is_member(host.node)
+
+        add_learner(leader, host, "dead")
+        assert simulation.advance_until(lambda: not simulation.oracle.is_member(host.node), 1.0, 0.0001)
+        process.do(lambda: runtime.record_hello(leader.node.driver.admission.hello()))
+
+        assert can_write(simulation, host)
 
 
 def partition(simulation, host, others):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import sys
 
 from replikv.errors import ReplikvError
+from replikv.peer.bootstrap.decisions import LEADERLESS_TIMEOUTS
 from replikv.testing.simulator.disks import Volume
 from replikv.testing.simulator.drills.cluster import DrillCluster
 from replikv.testing.simulator.host import Host
@@ -34,7 +35,11 @@ class AbsenceDrill:
 
     def run(self) -> None:
         """Run the drill. If the member exits with an error, apply the remedy that the error recommends."""
-        cluster, host, began = self._cluster, self._host, self._world.now
+        cluster, host = self._cluster, self._host
+        if self._alive and self._removal == "request" and self._change != "none" and self._options.remove_after_s:
+            # The member may have to judge why it was removed, and counts absences that are this close together as one.
+            self._world.advance((LEADERLESS_TIMEOUTS + 1) * cluster.timeout_s)
+        began = self._world.now
         cluster.begin(
             f"{host.name} is {'cut off' if self._alive else 'down'}, removal: {self._removal}, change: {self._change},"
             f" disk: {self._disk}, arguments: {host.start_mode}"

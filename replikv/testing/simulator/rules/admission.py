@@ -118,7 +118,11 @@ class AdmissionChecks(Checks):
         record = process.oracle.membership.members.get(node.node_id)
         if bootstrap is None or self._options.start != "both" or not (runtime.unused and record and record.bound_index):
             return
-        if not process.oracle.is_member(node) and host_of(process).start_mode == "usual":
+        # A dead process's join request can replace a member that has lost nothing. The others then ignore it.
+        records = (each.members.get(node.node_id) for each in process.oracle.memberships.values())
+        was_member = any(each is not None and each.incarnation == node.incarnation for each in records)
+        is_intact = process.oracle.is_member(node) or (was_member and node.incarnation not in process.oracle.lost)
+        if not is_intact and host_of(process).start_mode == "usual":
             for sender, term in itertools.product(sorted(runtime.admission.membership.voters), (1, 2)):
                 request = RequestVote(to=node.node_id, sender=sender, term=term, last_index=0, last_term=0)
                 request.pre_vote = term > 1 or sender != host_of(process).site.initial_hosts[0].node_id

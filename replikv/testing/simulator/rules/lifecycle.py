@@ -84,7 +84,11 @@ class LifecycleChecks(Checks):
             return
         node, oracle = node_of(decisions._runtime.driver), process.oracle
         record = node.driver.admission.membership.members.get(node.node_id)
-        needed = oracle.membership.is_voter(node.node_id) or (record and record.incarnation == node.incarnation)
+        newest = oracle.membership.members.get(node.node_id)
+        # Delayed join requests can replace a new learner and add it again. It may be refused in between.
+        added_again = record and newest and record.bound_index < newest.bound_index
+        has_joined = record and record.incarnation == node.incarnation and not added_again
+        needed = oracle.membership.is_voter(node.node_id) or has_joined
         if oracle.is_member(node) and needed and node.incarnation not in oracle.lost:
             violated(
                 "membership stability",
