@@ -50,6 +50,7 @@ __all__ = [
     "job_notices",
     "job_statuses",
     "log_stuck_jobs",
+    "rerun_advice",
 ]
 
 T = TypeVar("T")
@@ -160,7 +161,7 @@ class JobStatus:
         elif state.retry_at or state.when == FOREVER:
             advice = "it will be tried again" + (" once the job is resumed" if state.paused else "")
         else:
-            advice = f"to run it again now, use: replikv jobs run {shlex.quote(self.name)}"
+            advice = rerun_advice(self.name)
         text = f"{what} on {last.node} ({attempt}started {_utc(last.started)}): {' '.join(cause.split())}; {advice}"
         return {_FAILURES[last.outcome]: text}
 
@@ -198,6 +199,11 @@ class JobStatus:
             text = f"last ran for {_utc(state.due)}, which is in the future, so it may be late; check the hosts' clocks"
             return {"clock skew": text}
         return {}
+
+
+def rerun_advice(name: str) -> str:
+    """Return the advice that ends the message about a failed job, unless the job is retried automatically."""
+    return f"to run it again now, use: replikv jobs run {shlex.quote(name)}"
 
 
 def _utc(timestamp: float) -> str:

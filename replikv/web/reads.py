@@ -13,6 +13,7 @@ from starlette.responses import Response
 
 from replikv.control.client import NoPeerError
 from replikv.errors import ConfigurationError, ReplikvError, UnavailableError
+from replikv.jobs.status import rerun_advice
 from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.web.access import Visitor
 from replikv.web.encoding import encode_record, encode_setting, json_response, with_lease_id, with_preview
@@ -71,7 +72,7 @@ class Overview:
             return {
                 "at": time.monotonic(),
                 "now": time.time(),
-                "jobs": _list_if_supported(peer, "jobs"),
+                "jobs": [job | {"rerun_advice": rerun_advice(job["name"])} for job in _list_if_supported(peer, "jobs")],
                 "has_settings": self._has_settings,
                 "status": peer.call("status"),
                 "latency": peer.call("metrics")["commit_latency_s"],

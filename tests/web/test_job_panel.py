@@ -103,6 +103,20 @@ def test_runs_have_their_own_route_and_are_not_in_the_overview(cluster, address)
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("has_button", [True, False])
+def test_a_failed_job_advises_the_cli_only_if_it_has_no_button(browser, cluster, directory, has_button):
+    declare_failing_job(cluster, "daily report")
+    with served(directory, *["--write"] * has_button) as address:
+        browser.show(address, 1400)
+        wait_for_text(browser, "#jobs .problems", "ValueError")
+        wait_for_text(browser, "#health", "Job daily report: failed")
+
+        message = browser.run("document.querySelector('#jobs .problems').innerText")
+        assert message.endswith("xxx" if has_button else "use: replikv jobs run 'daily report'")
+        assert has_button == ("Run now" in browser.run("document.querySelector('#jobs').innerText"))
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(("width", "dark"), [(360, True), pytest.param(1400, False, marks=pytest.mark.long)])
 def test_problems_and_past_runs_are_shown_as_text_and_stay_current(browser, cluster, address, width, dark):
     declare_failing_job(cluster, MARKUP)

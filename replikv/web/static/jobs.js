@@ -94,7 +94,8 @@ function jobRow(name) {
     show(job, now, mayChange) {
       paused = job.paused;
       update(facts, [job, next(job, now), last(job.last, now)], described);
-      update(problems, problemsOf(job), (texts) => texts.map((text) => element("p", { class: "bad" }, readable(text))));
+      const messages = problemsOf(job).map((text) => (mayChange ? withoutAdvice(text, job.rerun_advice) : text));
+      update(problems, messages, (texts) => texts.map((text) => element("p", { class: "bad" }, readable(text))));
       update(waiting, reasonsToWait(job), (texts) => texts.map((text) => element("p", { class: "busy" }, text)));
       update(pause, paused ? "Resume" : "Pause", (label) => label);
       buttons.hidden = !mayChange;
@@ -104,6 +105,9 @@ function jobRow(name) {
 }
 
 const problemsOf = (job) => (job.problems ? Object.values(job.problems) : job.last?.error ? [job.last.error] : []);
+
+/** Drop the CLI command from the end of a message, for a user who has the "Run now" button instead. */
+const withoutAdvice = (text, advice) => (text.endsWith(`; ${advice}`) ? text.slice(0, -`; ${advice}`.length) : text);
 
 const isBusy = (job) => job.busy ?? job.last?.outcome === "running";
 
