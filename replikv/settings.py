@@ -88,7 +88,12 @@ class Settings:
     shutdown_timeout_s: float = 2.0
     """The time limit for a graceful shutdown, which revokes leases, transfers leadership and flushes to disk. Before
     that, a job that is running gets the same amount of time to finish, unless it has its own ``grace_s``. Raise it if
-    code that holds a lease needs longer to clean up. A hung disk can delay the exit beyond this limit."""
+    code that holds a lease needs longer to clean up.
+
+    A hung disk can delay the exit beyond this limit. The peer gives up on a log write and logs ``disk hangs``, but
+    keeps its directory locked until the write finishes or the process exits. It does wait for other file operations,
+    such as writing a snapshot or recording its leases, because they must finish before another process uses the
+    directory. Leadership is transferred without waiting for them."""
     cleanup_timeout_s: float = 30.0
     """How long a job, a leader or the holder of a lock or semaphore may keep running after it was told to stop. After
     that, the log and ``doctor()`` report it. On asyncio, a permanent task or a leader is then also cancelled repeatedly

@@ -110,6 +110,21 @@ ASYNCIO: Final = Wording(
             ),
         },
         "Store.subscribe": {"in the subscription's own task": "in your event loop"},
+        "Cluster.leading": {
+            "(see docs/locks.md).": (
+                "(see docs/locks.md).\n\nasyncio code can lose a cancellation, for example when an error in a"
+                " ``finally`` clause replaces it. If the body is still running ``settings.cleanup_timeout_s`` after the"
+                " leadership was lost, it is therefore cancelled repeatedly until it exits, even after the cluster has"
+                " shut down. The code after the block is unaffected. A permanent task is treated in the same way,"
+                " whereas the holder of a lock and a periodic job are cancelled only once.\n\n``TaskGroup`` and"
+                " ``gather`` may not pass the repeated cancellations on, so the tasks in them must check"
+                " ``leadership.remaining_s``, or ``run.lost`` in a permanent task. On Python 3.11, ``wait_for`` can"
+                " drop every cancellation, so after the tenth repeat, replikv also cancels any task that the body"
+                " starts right after being cancelled.\n\nCancellations from your own code or from"
+                " ``stop_on_signal()`` are not repeated. If the body loses one of those, it remains the leader until"
+                " the cluster shuts down."
+            ),
+        },
     },
     phrases={},
     syntax={r"\bwith trio\.fail_after\(": "async with asyncio.timeout("},
@@ -154,7 +169,9 @@ THREADS: Final = Wording(
             "``lazy`` concerns clusters that start on first use: those of the threads API, and those in an isolated"
             " test. With ``lazy=True``, obtaining the store or a lock does not start such a cluster.": (
                 "Unless you start it explicitly, the cluster starts on the first use of the map, a lock or a"
-                " leadership. It restarts automatically in a forked child process.\n\nBy default, even accessing"
+                " leadership. It restarts automatically in a forked child process: on first use, or after 0.2 seconds"
+                " if it has bound settings or ``on_change`` callbacks. In a server's worker, jobs or a state machine"
+                " trigger that early start too.\n\nBy default, even accessing"
                 " ``cluster.store`` or calling ``cluster.lock()`` counts as a use. Pass ``lazy=True`` if you keep such"
                 " objects in module globals, so that importing the module starts nothing."
             ),

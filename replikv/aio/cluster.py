@@ -74,7 +74,10 @@ class Cluster(ClusterBase):
         ephemeral: Whether this member disappears permanently with its pod, even if it has a ``data_dir`` (such as a
             Kubernetes ``emptyDir``). An ephemeral member gives up its vote when it shuts down, and is replaced within
             seconds if it dies. With ``expect``, a cluster of ephemeral members can recover from losing its majority.
-            Defaults to true only if ``expect`` is set and ``data_dir`` is not.
+            Defaults to true only if ``expect`` is set and ``data_dir`` is not. When one of three such members shuts
+            down, a voter that takes a third of a second longer than the other to store an entry counts as hung, which
+            leaves the other as the only voter. If a second member is deleted before the first can vote again, and the
+            leader's disk is hung, writes can stop until that disk works again or the quorum is recovered.
         backup: A directory shared by all peers, or a URL such as ``s3://bucket/app``. The cluster is continuously
             backed up to this location, and a new cluster restores the latest backup during startup. See docs/backup.md.
         workers: Whether several processes on this host use these same arguments, as gunicorn workers do. One process
@@ -83,7 +86,8 @@ class Cluster(ClusterBase):
             listens on the next port. Startup completes when this process's learner has joined or, if there is no
             quorum, when it has received the host's data. See docs/host-process.md.
         transport: The transport used between peers. Defaults to TCP, or to no transport for a single peer without an
-            address.
+            address. With a custom transport class, containers that share a data directory must also share a network,
+            and replikv cannot check that they do.
         machine: Your own state machine, replicated alongside the map. It runs in the peer's thread, so it must be fast
             and must not call the cluster.
         settings: The settings for this peer.
@@ -223,7 +227,8 @@ class Cluster(ClusterBase):
         Assigning to a field affects only this process. An assignment inside a nested object can be lost when another of
         that object's fields changes, and return when all of its keys are deleted.
 
-        Can be called from any thread, before or after the cluster starts. See docs/live-settings.md.
+        Can be called from any thread, before or after the cluster starts. See docs/live-settings.md, and
+        ``help("replikv.live_settings")`` for rare cases.
 
         Args:
             prefix: The prefix of the keys. It must end with a separator, such as ``/``.
@@ -296,7 +301,8 @@ class Cluster(ClusterBase):
     def status(self) -> Status:
         """Return this peer's current view of itself and the cluster.
 
-        With ``workers``, this describes the worker's own learner, such as ``a.1``, whose role is never ``"leader"``.
+        With ``workers``, this describes the worker's own learner, such as ``a.1``, whose role is never ``"leader"``. If
+        the worker started without a quorum, it lists the members that its host knew at that time until it joins.
 
         Can be called from any thread. Outside the peer's own thread, the call waits for the peer's event loop.
 
@@ -457,7 +463,7 @@ class Cluster(ClusterBase):
         it is a permanent learner, there are already ``settings.voters_max`` other voters, or its vote is withheld to
         keep its zone below half of the votes. With three or more voters, the cluster can also survive the loss of any
         one of them, which means that the call waits for other voters that are down. With ``workers``, these conditions
-        apply to the host's peer.
+        apply to the host's peer. A voter that is stalled, or has a full or hung disk, can still count as running.
 
         There is no built-in timeout; :meth:`status` and :meth:`doctor` show which members are missing. A cancelled call
         has no side effects. Raises ClusterClosedError if the cluster is not running.
@@ -485,6 +491,20 @@ class Cluster(ClusterBase):
         In that case, the body is cancelled before another process can take over, and the block raises
         LeaseExpiredError. A process that was paused may not notice the loss in time, so protect writes that must not
         happen twice with ``leadership.token`` (see docs/locks.md).
+
+        asyncio code can lose a cancellation, for example when an error in a ``finally`` clause replaces it. If the body
+        is still running ``settings.cleanup_timeout_s`` after the leadership was lost, it is therefore cancelled
+        repeatedly until it exits, even after the cluster has shut down. The code after the block is unaffected. A
+        permanent task is treated in the same way, whereas the holder of a lock and a periodic job are cancelled only
+        once.
+
+        ``TaskGroup`` and ``gather`` may not pass the repeated cancellations on, so the tasks in them must check
+        ``leadership.remaining_s``, or ``run.lost`` in a permanent task. On Python 3.11, ``wait_for`` can drop every
+        cancellation, so after the tenth repeat, replikv also cancels any task that the body starts right after being
+        cancelled.
+
+        Cancellations from your own code or from ``stop_on_signal()`` are not repeated. If the body loses one of those,
+        it remains the leader until the cluster shuts down.
 
         Args:
             name: The name of the leadership, shared by all candidates.
@@ -543,6 +563,9 @@ class Cluster(ClusterBase):
         removed even if the voters that are still running would not form a majority. To remove a host with ``workers``,
         pass its configured name, because ``status().node_id`` names only this worker.
 
+        A running member first transfers leadership and releases its locks. All of its host's workers stop, including
+        replacements that the server starts. The host rejoins if you stop the application and start it again.
+
         Returns once this peer has applied the final configuration. Raises the same errors as :meth:`add_member`, and
         ConfigurationError if the node is not a member or is the last voter.
         """
@@ -564,8 +587,12 @@ class Cluster(ClusterBase):
     ) -> None:
         """Promote learners and remove members in one atomic change, using joint consensus (Raft thesis, section 4.3).
 
-        Use this to replace three hosts with three new ones, for example, without reducing the cluster's fault tolerance
-        at any point.
+        This replaces hosts without reducing the cluster's fault tolerance at any point::
+
+            await cluster.change_members(promote=["d", "e", "f"], remove=["a", "b", "c"])
+
+        Keep the old data directories until the new voters are working on their own. If those crash before they learn
+        that the change was committed, you have to start one of the old peers before a leader can be elected.
 
         Returns once this peer has applied the final configuration. Raises the same errors as :meth:`remove_member` and
         :meth:`promote`.

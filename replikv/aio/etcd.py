@@ -52,6 +52,23 @@ class EtcdGateway(GatewayBase):
     that has had no quorum since it started lists only its own gateways. Overwriting a lock's key changes only what
     ``Lock.owners()`` reports.
 
+    Clients may notice two differences from etcd. A change to a live setting advances the revision by two, because its
+    history record is a separate write. Watch events arrive in order, and a revision's events arrive together, but a
+    response may contain more or fewer revisions than it would with etcd.
+
+    The gateway has these limits:
+
+    - It accepts 256 connections, plus 256 that have yet to log in. At the limit, a new connection displaces an idle
+      one, or is closed if none is idle.
+    - Clients share 256 MiB of memory. A request or response that does not fit fails with RESOURCE_EXHAUSTED (HTTP 429).
+      If the request had already changed keys, the error says so and gives the revision.
+    - A request that takes over 60 seconds to arrive fails with DEADLINE_EXCEEDED (HTTP 504). Watches, keep-alive
+      streams and lock waits can last indefinitely. ``replikv/etcd/limits.py`` has the other timeouts.
+    - A transaction's comparisons and writes count towards ``Settings.operations_per_command_max``, as does each key in
+      a range that it compares or deletes. This is the only limit that you can change.
+    - A transaction's reads do not count, but they are served after its writes, and fail if they exceed 64 MiB. A
+      transaction that returns an error may therefore have been applied. The error says whether it was.
+
     A few things look different from Python than they do to etcd clients:
 
     - A key that is not valid UTF-8 is escaped to a str that sorts in the same position. The escaped key contains four

@@ -324,6 +324,13 @@ class Store(LocalReads[replikv.Store, Any]):
     ) -> int:
         """Set a key, and return the revision of the change.
 
+        If this process has bound the key to a live setting, the value can have the field's own type. It is stored, and
+        read from the map, as plain data: an enum member as its value, a ``timedelta`` usually as seconds, a URL, path
+        or address as text, and a nested object as a dict of all its fields, including secrets from the environment. A
+        ``SecretStr`` is accepted only for a secret field. The write raises SchemaError if the field would end up with a
+        different value, as when a ``Path`` would come back as text in a ``str | Path`` field, or a deeper key overrides
+        part of a nested object.
+
         See :class:`Store` for the errors that any write can raise.
 
         Args:
@@ -394,6 +401,10 @@ class Store(LocalReads[replikv.Store, Any]):
 
         Values are compared after decoding, using Python equality, so ``1 == 1.0 == True``. The one exception is that
         NaN equals NaN, which guarantees that a read-modify-write loop terminates when there are no other writers.
+
+        For a live setting, ``expected`` can have the field's own type, as in :meth:`put`. It is compared with the value
+        stored at this key, and not with the field's default or any deeper keys. The same goes for ``==`` in
+        :meth:`txn`.
 
         Pass ``ABSENT`` as ``expected`` to require that the key does not exist, or as ``value`` to delete the key.
         ``lease`` and ``ttl_s`` work as in :meth:`put`. A failed comparison changes nothing, not even the revision.
@@ -665,7 +676,8 @@ class Store(LocalReads[replikv.Store, Any]):
                 and is then a CompactedError too.
             ConfigurationError: The arguments conflict or, at the start, this process already has
                 ``settings.watches_max`` open watches.
-            FutureRevisionError: At the start, if the revision ``since`` does not exist yet.
+            FutureRevisionError: At the start, if the revision ``since`` does not exist yet. This can happen after an
+                in-memory cluster restarts, because its revision resets to 0. Start again with ``snapshot=True``.
             ClusterClosedError: At the start or during iteration, if the cluster is not running. Iteration only ever
                 ends with an exception.
             TimeoutError: ``timeout_s`` elapsed.
@@ -729,7 +741,8 @@ class Store(LocalReads[replikv.Store, Any]):
         not inherit it. To register a callback at import time, use :meth:`Cluster.on_change`.
 
         If the peer runs in a background thread and fails, ``on_error`` receives its error, and can no longer use the
-        store. That call waits at most half of ``settings.shutdown_timeout_s`` for a running callback to return.
+        store. That call waits at most half of ``settings.shutdown_timeout_s`` for a running callback to return, and
+        must itself return within ``settings.shutdown_timeout_s`` of the failure.
 
         SystemExit or KeyboardInterrupt in either function is logged, and stops the program if the function runs in your
         event loop. If such an exception cannot stop the program, as in a separate thread, it aborts only that call, and
@@ -1109,6 +1122,10 @@ class TypedStore(LocalReads[replikv.TypedStore[T], T]):
         Two values are equal if their stored fields are equal. A value read from this store therefore equals the stored
         one, whichever schema version it was stored with. See :meth:`Store.compare_and_set`.
 
+        The exception is a record that lacks a field whose ``default_factory`` returns a new value each time, such as
+        ``uuid4``. Every read then gives the field a different value, so the comparison always fails. For such a record,
+        read it with ``entry(key)``, and call ``replace(key, entry.value, revision=entry.mod_revision, lease=KEEP)``.
+
         ``timeout_s`` is the maximum number of seconds to wait before raising TimeoutError. If the call times out or is
         interrupted, it may still take effect.
         """
@@ -1263,7 +1280,29 @@ class TypedStore(LocalReads[replikv.TypedStore[T], T]):
 
 
 class Lease(LeaseBase):
-    """A lease held by this process, as yielded by :meth:`Store.lease`."""
+    """A lease held by this process, as yielded by :meth:`Store.lease`.
+
+    Regular renewals are not written to disk, so slow disks do not delay them, unless the leader's disk falls behind the
+    others.
+
+    A process that crashes and restarts with the same data directory and worker number revokes its old leases. After a
+    reboot, or if the directory was copied or moved to another host, it cannot prove that the old process has exited, so
+    they expire normally. Neither a shutdown nor a restart revokes leases from :meth:`Store.grant_lease`, because
+    another process may be renewing them.
+
+    A lease that is no longer renewed normally expires at most a minute late, even if the leader crashes. It can last
+    longer if successive leaders each crash within a minute of their election, or if you renewed it with
+    :meth:`Store.keep_alive` at intervals above 40 seconds. After a restore, the time since the backup does not count.
+
+    An automatic quorum recovery revokes every lease. It first waits for the workers of the surviving pods to give up
+    their leases, for up to another 36 seconds (by default) if a worker is stalled. In two cases, it can still revoke a
+    lease that is held, so protect important writes with a fencing token:
+
+    - The holder's worker joined the cluster while its pod's peer was out of contact, and that peer had been running
+      without a leader for more than a few seconds. The peer then does not know of the worker, and counts those seconds
+      towards the recovery delay.
+    - The holder's worker runs replikv 0.6.0 or earlier, which does not report its leases.
+    """
 
     __slots__ = ()
 

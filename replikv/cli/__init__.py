@@ -3,6 +3,16 @@
 A command that fails writes a one-sentence reason to standard error and exits with code 1. Invalid arguments exit with
 code 2, as in argparse.
 
+Arguments and listings use the locale's encoding, with escapes for characters that it cannot represent. An ASCII locale
+is treated as UTF-8. Piped values, ``--json`` output and exports are always UTF-8.
+
+On Windows:
+
+- Give ``lock`` and ``lead`` a batch file's extension, as in ``npm.cmd``.
+- The program that they run, and its child processes, never outlive ``replikv``. However, if ``replikv`` is killed, the
+  lock is released while those processes are being killed, rather than afterwards.
+- Ctrl-C ends ``watch``, or the wait for a lock, with Windows' own exit code instead of 130.
+
 The client commands, which talk to a running peer, are in ``cli/client/``. They require the ``cli`` extra and have
 additional exit codes. Because they are run in loops and from cron, they keep their imports to a minimum.
 """

@@ -49,7 +49,8 @@ class Use(enum.Enum):
     BLOCK = enum.auto()
     """A ``with`` block, ``run()`` or ``start()``. The application is responsible for noticing a failure."""
     SERVICE = enum.auto()
-    """A start of a blocking cluster from ``from_env``. If the peer fails, the process's server is stopped."""
+    """A blocking cluster from ``from_env`` was started by ``start()``, its first use, a fork or uWSGI's hook. If the
+    peer fails, the process's server is stopped."""
     COMMAND = enum.auto()
     """Like SERVICE, but the cluster started on first use in a command, and so does not run jobs."""
     LIFESPAN = enum.auto()

@@ -4,8 +4,12 @@ A value is a secret if a bound class says so. It stays one after a rollback to a
 setting's history records that it was a secret. If the class still has the field, the class decides, unless the value
 has parts that the class does not know.
 
-The history omits a URL with a password too, so its record is no evidence of a secret. Without a field, a value that is
-nothing but such a URL counts as a credential. One that has more in it may be a secret, and stays hidden.
+The history omits a URL with a password in the same way as a secret, so for a value with such a URL, the record does not
+prove that there was a secret. These values are judged as follows:
+
+- If the key has no field, a value that is nothing but the URL counts as a credential. Any other value stays hidden.
+- If the key has a field, a value with entries that the class would ignore stays hidden, even if those are harmless. If
+  the class keeps them as extras, or expects a different type, the value is shown, even if it contains a secret.
 """
 
 from __future__ import annotations

@@ -14,6 +14,14 @@ class StateMachine(abc.ABC):
 
     The state must be a function of the commands alone, with no dependence on clocks, randomness, settings or I/O. All
     methods are called from a single task, never concurrently, and must not block for more than about a millisecond.
+
+    In a forked process, the attributes keep their values from the time of the fork until that process starts its own
+    peer. A server's worker, as under ``gunicorn --preload``, does so automatically (see "Forking" in
+    docs/host-process.md). Another child, such as a process in a pool, may not start a peer until it first uses the
+    cluster, so it should read through ``cluster.query``.
+
+    A fork waits up to a second for :meth:`apply` to return. Do not fork while holding a lock that :meth:`apply` needs,
+    or the peer stalls for that second.
     """
 
     version: ClassVar[int] = 1
@@ -29,6 +37,11 @@ class StateMachine(abc.ABC):
 
         Version 1 is active until the first call. A state machine that rejects commands above the active version never
         applies a command that another replica does not support. ``cluster.machine_version`` reports the active version.
+
+        A member that is down delays the upgrade until it is removed. A worker that has exited is removed automatically:
+        immediately if its server was reloaded, and otherwise within 20 seconds. An initial member that missed the
+        bootstrap is not waited for. If it later starts with an older class, it stops with UpgradeRequiredError before
+        it applies an unknown command; restart it with the newer class.
         """
 
     def digest(self) -> bytes:
@@ -50,6 +63,15 @@ class StateMachine(abc.ABC):
         the same on every peer: the caller receives an error, and the next command is applied as usual. A command that
         raises must leave the state unchanged.
 
+        The caller's EncodingError has the exception as its ``__cause__``, unless the caller's replica received the
+        result in a snapshot instead of applying the command. If this method returns anything but bytes or None, the
+        caller also gets an EncodingError, but the command has taken effect and must not be sent again.
+
+        Each replica logs a copy of the exception, without local variables, at info level. It does so at most once a
+        minute for the same exception class and traceback. The message is hidden if it could quote a secret that the
+        process does not know yet, as during the replay at startup, just after a live setting has changed, or in a burst
+        of hundreds of writes.
+
         Do not notify the application or read the map here. Commands are replayed at startup, skipped by a replica that
         loads a snapshot, and applied to a second copy of the state machine in one worker on each host.
         """
@@ -65,6 +87,16 @@ class StateMachine(abc.ABC):
         Equal states must produce identical bytes. Each chunk should be small (64 KiB is a good size) and take under a
         millisecond to produce. Chunk boundaries are not preserved; see :meth:`restore`. The iterator may be discarded
         before it is exhausted, and must then release its resources.
+
+        If this method raises, the peer keeps its last good snapshot and retries (see docs/extending.md). Until you
+        deploy a corrected class, workers are affected too:
+
+        - A new worker loads the last good snapshot and replays the log, which takes more time and memory as the log
+          grows. In a forked worker, the attributes can go back to an older state during the replay, so read through
+          ``cluster.query``.
+        - A worker that has to rejoin the cluster, or that runs replikv 0.6.0, waits until a snapshot succeeds.
+        - A worker that starts without a quorum, on a full disk or with an expired certificate waits instead of serving
+          local reads. One that was already serving them for such a reason cannot catch up until it is restarted.
         """
 
     @abc.abstractmethod

@@ -1,5 +1,19 @@
 """List the backups in a continuous backup location, and choose the one that the next cluster starts from.
 
+When a cluster bootstraps, one member restores the newest backup and sends it to the others. Writes and ``ready()`` wait
+until a majority of the initial members, or every voter, has received it. If that member loses its disk before then,
+``doctor()`` tells you to start all peers empty again.
+
+A cluster restores a backup that was written under a different ``Settings.cluster_name`` only if the location has none
+under its own name, as after a rename. It reports that in ``doctor()``.
+
+The cluster warns that writes may be missing unless the backup is marked as final, which happens in a graceful shutdown.
+If voters restart without the peer that wrote that backup noticing, and are lost before they write a backup of their
+own, the mark remains. Their writes are then missing without a warning.
+
+So that no revision or fencing token is reused, the restored cluster skips at least ten billion revisions. If the
+location has no record of earlier clusters, it continues from the Unix time in microseconds instead.
+
 All functions are blocking and need no event loop.
 """
 

@@ -142,6 +142,7 @@ def recover(
 
     Afterwards, start this peer with ``Cluster(data_dir=directory)``, and the others with an empty directory and
     ``join=``. It is safe to call this function again after a crash or an error, because no step is left half done.
+    The disk needs free space for one snapshot and one log segment.
 
     Args:
         directory: the ``data_dir`` of the survivor whose log ends at the highest term. Break ties by the highest

@@ -11,6 +11,10 @@ The new cluster cannot be mistaken for the old one, which may still be running:
     whether that command is in the backup, not whether the old cluster applied it. The new cluster therefore reports the
     session as unknown, and never applies the command.
 
+Leases are kept. A key that was written with ``ttl_s`` gets the time that it had left in the backup, plus at most a
+minute. Any other lease starts again with its full TTL, because it may have been renewed since the backup. So does the
+lease of a ``ttl_s`` key if you have used its ID, for example to renew it.
+
 All initial members start with the same snapshot at index 1 and term 1, and with no vote. Apart from the state, this is
 the same as a normal bootstrap. All functions are blocking and need no event loop.
 """
@@ -283,9 +287,13 @@ def export_map(source: str | os.PathLike[str], *, with_ttl: bool = False) -> Exp
 
     replikv 0.4.0 and earlier refuse an export with TTLs, and a cluster that is created from one starts at command
     version 5. Each imported key gets its own lease, which counts against ``leases_max`` and runs from the import or
-    from the start of the new cluster. A running cluster writes these keys one at a time, after the others, so live
-    settings must be valid at each step. A key that already has the same value and a TTL keeps its own TTL, unless it is
-    a secret setting.
+    from the start of the new cluster. In a running cluster, a key that already has the same value and a TTL keeps its
+    own TTL, unless it is a secret setting.
+
+    A running cluster writes keys with a TTL one at a time. Live settings are written in an order in which their class
+    accepts every step, and those with the same TTL share a lease, so that they expire together. If there is no such
+    order, as for two fields that must be equal, the settings are written together as permanent keys, and get their TTL
+    immediately afterwards. An import that stops in between names those settings; run it again to give them their TTL.
 
     Raises CorruptionError, DataDirInUseError or StorageError, or ConfigurationError if it is not a data directory.
     """

@@ -242,6 +242,10 @@ class Queue:
     takes the item after 0.1 seconds. Share one Queue object between a process's consumers, so that they are all skipped
     at once if that process hangs or dies. Items that are waiting for a retry do not slow down the others.
 
+    To remove a pending item by hand, delete both ``queues/NAME/items/NUMBER`` and ``queues/NAME/claims/NUMBER``, where
+    NUMBER is zero-padded to 20 digits. A claim that you leave behind distorts :meth:`statistics` until it expires, and
+    can postpone another item's retry.
+
     Args:
         store: The map, or a scope of it. The queue's keys are stored under ``queues/NAME/``.
         name: The name that identifies the queue across processes. Must not contain a slash.

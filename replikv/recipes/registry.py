@@ -111,8 +111,10 @@ class ServiceRegistry:
                 errors are logged and retried.
             withdraw_on_stop: End the listing within half a second once uvicorn or gunicorn has told this process to
                 stop, instead of after its last request. The body keeps running, and other workers that have registered
-                the address list it again. This has no effect under other servers, or if the application replaces the
-                server's SIGTERM handler. A warning is logged if such a handler is installed.
+                the address list it again. It can take longer while the main thread is inside a long C call. If another
+                server or your application handles SIGTERM, this option has no effect, and the warning
+                ``service will not be withdrawn`` is logged. If nothing handles SIGTERM, the signal kills the process,
+                and the endpoint stays listed for up to ``ttl_s``, as after a crash.
 
         Raises:
             ConfigurationError: The name is invalid, or the address is not a str.
@@ -154,7 +156,7 @@ class ServiceRegistry:
             address: The address, exactly as it is registered.
             ttl_s: End the drain after this many seconds, not counting time during which the cluster has no leader.
                 This takes a lease, which counts against ``settings.leases_max`` for the whole TTL, even if you resume
-                the address sooner.
+                the address sooner. An automatic quorum recovery revokes every lease, and so ends such a drain early.
 
         Raises:
             ConfigurationError: An argument is invalid, or nothing would list the endpoint again, because an etcd client
@@ -173,7 +175,17 @@ class ServiceRegistry:
     # -- for clients ---------------------------------------------------------------------------------------------------
 
     def resolve(self, service: str) -> list[Endpoint]:
-        """Return a service's endpoints from the local replica, sorted by address, or an empty list. Takes O(n) time."""
+        """Return a service's endpoints from the local replica, sorted by address, or an empty list. Takes O(n) time.
+
+        The result includes endpoints that were written to ``services/SERVICE/ADDRESS`` directly, for example by an etcd
+        client. To tell those from your other data, a key without a lease counts only if its name has a port or a URL,
+        or its value is an empty dict or has the ``Addr`` field of etcd's gRPC resolver.
+
+        The same rule applies to a key written with ``ttl_s``, and to the only key of a ``lease(lazy=True)``. Such a key
+        also counts if its name or value is a URL, an IPv4 address, ``HOST:PORT`` or a name like ``web.example.org``, or
+        if its value has a field such as ``host``, ``address`` or ``url``. If the value is JSON text, only its first
+        4,096 characters are searched for that field.
+        """
         return list(self._endpoints(service, recipe_prefix(self._store, "services", service)))
 
     def _endpoints(self, service: str, prefix: str, start: str | None = None) -> Iterator[Endpoint]:

@@ -1,6 +1,21 @@
 """On-disk storage for a peer with a data directory: its identity, write-ahead log and snapshots.
 
 The ``meta``, ``wal`` and ``snapshotter`` modules read and write these files, and ``assembly`` combines them at startup.
+
+If the disk is full, and the process has no workers or their reserve is not enough, these limits apply until there is
+space (see docs/disks.md):
+
+- A worker beyond the previous number of workers logs ``disk full`` and waits.
+- XFS cannot create the control socket, so the CLI cannot connect. If the log segment is also used up, workers wait.
+- Without free inodes, no file system can create the control socket. The CLI says so.
+- A peer cannot rejoin the cluster.
+- btrfs and ZFS need space even to overwrite a file, so the peer may fail to start with StorageError.
+- A peer that has no log yet cannot create one, and stops with StorageError.
+
+A peer may be unable to heal from a disk rollback if the disk went back to just after the bootstrap, and the member has
+since been replaced. It then waits, or stops with WrongClusterError.
+
+On Windows, an old log segment or snapshot that another program has open is deleted later.
 """
 
 from __future__ import annotations

@@ -6,6 +6,8 @@ serves its control socket only while it holds the lock, so an answer there prove
 The control socket identifies the directory, whereas the peer's port does not: a copy of the directory has the same
 address and identity, but its control socket leads nowhere. The exception is a ``control.sock`` that is a regular file:
 a process that shares the peer's network but cannot see the original directory then mistakes the copy for it.
+In that case, delete the ``control.sock`` files from the copy. The check also raises a false alarm if another peer has
+an absolute ``Settings.control_socket`` inside the directory.
 
 Peers, workers and offline commands run the check before opening the log, except on Windows. It misses a peer that:
 

@@ -8,6 +8,8 @@ A service need not own the top of its data directory: with Kubernetes's ``fsGrou
 group-writable. Entries there go to the owner of the log, who already has all of the data. That rule applies only within
 :func:`data_directory`, or anyone could claim root's files in ``/tmp`` by creating ``/tmp/wal``.
 
+With ``gunicorn --preload --user``, a new data directory belongs to the workers' user (``cluster/state_dir.py``).
+
 The directory's owner may rename or replace entries at any time. Only entries that this process has just created are
 therefore changed, through descriptors and without following symbolic links.
 """

@@ -109,7 +109,29 @@ class LeaseStatus:
 
 
 class Lease(ProcessLocal):
-    """A lease held by this process, as yielded by :meth:`Store.lease`."""
+    """A lease held by this process, as yielded by :meth:`Store.lease`.
+
+    Regular renewals are not written to disk, so slow disks do not delay them, unless the leader's disk falls behind the
+    others.
+
+    A process that crashes and restarts with the same data directory and worker number revokes its old leases. After a
+    reboot, or if the directory was copied or moved to another host, it cannot prove that the old process has exited, so
+    they expire normally. Neither a shutdown nor a restart revokes leases from :meth:`Store.grant_lease`, because
+    another process may be renewing them.
+
+    A lease that is no longer renewed normally expires at most a minute late, even if the leader crashes. It can last
+    longer if successive leaders each crash within a minute of their election, or if you renewed it with
+    :meth:`Store.keep_alive` at intervals above 40 seconds. After a restore, the time since the backup does not count.
+
+    An automatic quorum recovery revokes every lease. It first waits for the workers of the surviving pods to give up
+    their leases, for up to another 36 seconds (by default) if a worker is stalled. In two cases, it can still revoke a
+    lease that is held, so protect important writes with a fencing token:
+
+    - The holder's worker joined the cluster while its pod's peer was out of contact, and that peer had been running
+      without a leader for more than a few seconds. The peer then does not know of the worker, and counts those seconds
+      towards the recovery delay.
+    - The holder's worker runs replikv 0.6.0 or earlier, which does not report its leases.
+    """
 
     __slots__ = (
         "__weakref__",

@@ -201,6 +201,13 @@ class Store(LocalReads):
     ) -> int:
         """Set a key, and return the revision of the change.
 
+        If this process has bound the key to a live setting, the value can have the field's own type. It is stored, and
+        read from the map, as plain data: an enum member as its value, a ``timedelta`` usually as seconds, a URL, path
+        or address as text, and a nested object as a dict of all its fields, including secrets from the environment. A
+        ``SecretStr`` is accepted only for a secret field. The write raises SchemaError if the field would end up with a
+        different value, as when a ``Path`` would come back as text in a ``str | Path`` field, or a deeper key overrides
+        part of a nested object.
+
         See :class:`Store` for the errors that any write can raise.
 
         Args:
@@ -290,6 +297,10 @@ class Store(LocalReads):
 
         Values are compared after decoding, using Python equality, so ``1 == 1.0 == True``. The one exception is that
         NaN equals NaN, which guarantees that a read-modify-write loop terminates when there are no other writers.
+
+        For a live setting, ``expected`` can have the field's own type, as in :meth:`put`. It is compared with the value
+        stored at this key, and not with the field's default or any deeper keys. The same goes for ``==`` in
+        :meth:`txn`.
 
         Pass ``ABSENT`` as ``expected`` to require that the key does not exist, or as ``value`` to delete the key.
         ``lease`` and ``ttl_s`` work as in :meth:`put`. A failed comparison changes nothing, not even the revision.
@@ -649,7 +660,8 @@ class Store(LocalReads):
                 and is then a CompactedError too.
             ConfigurationError: The arguments conflict or, at the start, this process already has
                 ``settings.watches_max`` open watches.
-            FutureRevisionError: At the start, if the revision ``since`` does not exist yet.
+            FutureRevisionError: At the start, if the revision ``since`` does not exist yet. This can happen after an
+                in-memory cluster restarts, because its revision resets to 0. Start again with ``snapshot=True``.
             ClusterClosedError: At the start or during iteration, if the cluster is not running. Iteration only ever
                 ends with an exception.
         """
@@ -698,7 +710,8 @@ class Store(LocalReads):
         does not inherit it. To register a callback at import time, use :meth:`Cluster.on_change`.
 
         If the peer runs in a background thread and fails, ``on_error`` receives its error, and can no longer use the
-        store. That call waits at most half of ``settings.shutdown_timeout_s`` for a running callback to return.
+        store. That call waits at most half of ``settings.shutdown_timeout_s`` for a running callback to return,
+        and must itself return within ``settings.shutdown_timeout_s`` of the failure.
 
         SystemExit or KeyboardInterrupt in either function is logged, and stops the program if the function runs in your
         event loop. If such an exception cannot stop the program, as in a separate thread, it aborts only that call, and

@@ -37,6 +37,16 @@ class isolated:  # noqa: N801  # used like a function, as contextlib.suppress is
 
     Inside an asyncio event loop, use ``async with``.
 
+    Outside this block, pytest, ``python -m unittest`` and Django's ``test`` command still protect your development
+    data, by making ``Cluster.from_env()`` use a temporary directory. That protection has limits:
+
+    - Django's command is recognized in any script whose first argument is ``test``. However, a cluster that the script
+      creates before it calls ``execute_from_command_line`` may use the development data.
+    - A subprocess inherits the temporary directory. Except under pytest, import ``Cluster`` before you start the
+      subprocess, because that import creates the directory.
+    - The workers of ``manage.py test --parallel`` share one directory, and so see each other's data unless they use
+      ``isolated()``. Each worker of pytest-xdist has its own.
+
     Args:
         clusters: The clusters to isolate. By default, these are all clusters that exist, and all that ``from_env``
             creates inside the block.

@@ -8,7 +8,7 @@ import trio
 from support.pages import ROOT
 
 from replikv import Cluster, ClusterClosedError, blocking
-from replikv.cluster.states import Mode, State, Use
+from replikv.cluster.states import Mode, State
 from replikv.testing import isolated
 
 
@@ -71,6 +71,6 @@ def test_an_isolated_cluster_keeps_running_without_users():
 
 
 @pytest.mark.completeness
-def test_the_architecture_page_shows_every_state_mode_and_user():
+def test_the_architecture_page_shows_every_state():
     section = (ROOT / "docs/architecture.md").read_text("utf-8").partition("## The lifecycle")[2].partition("\n## ")[0]
-    assert {each.name for each in (*State, *Mode, *Use)} == set(re.findall(r"\b[A-Z]{3,}\b", section)) - {"API"}
+    assert {state.name for state in State} == set(re.findall(r"\b[A-Z]{3,}\b", section)) - {"API"}

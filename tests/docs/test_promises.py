@@ -130,7 +130,7 @@ def test_the_documented_rates_follow_from_the_advised_write_rate():
     [advised] = map(int, re.findall(r"(\d+) writes a second", PAGES["production"]))
     for page in ("map", "queues"):
         assert f"advised [{advised} writes a second]" in PAGES[page]
-    assert f"about {advised / 6:.0f} items a second" in PAGES["queues"]
+    assert f"about {advised / 6:.0f} items a second with one consumer, or {advised / 7:.0f} with" in PAGES["queues"]
     assert f"only {Settings().leases_max // 3600} new keys a second" in PAGES["map"]
 
 

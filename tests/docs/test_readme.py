@@ -38,6 +38,7 @@ def anchors(page: Path) -> set[str]:
         "CHANGELOG.md",
         "SECURITY.md",
         "examples/README.md",
+        "tests/README.md",
         *sorted(page.relative_to(ROOT).as_posix() for page in (ROOT / "docs").rglob("*.md")),
     ],
 )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from support.pages import ROOT
+from support.pages import ROOT, blocks_of
 
 from replikv.testing.simulator.planted import CATALOGUE
 
@@ -39,6 +39,11 @@ def test_the_tests_that_pages_name_exist():
     named = set(re.findall(r"`(tests/[\w/]+(?:\.md|\.py(?:::\w+)?)?)`", "".join(p.read_text("utf-8") for p in pages)))
     assert named
     assert [] == [name for name in sorted(named) if not exists(name)]
+
+
+def test_the_guides_example_of_the_simulated_disk_runs():
+    [block] = blocks_of(GUIDE, "The simulated disk")
+    exec(block.compiled(), {})
 
 
 def test_every_branch_for_mixed_versions_names_existing_code_and_a_test():

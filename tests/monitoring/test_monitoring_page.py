@@ -1,4 +1,4 @@
-"""docs/monitoring.md, docs/troubleshooting.md and the files in examples/monitoring agree with the code."""
+"""The pages on monitoring, log events and troubleshooting, and examples/monitoring, agree with the code."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ from replikv.transport.refusals import Cause, Rejection
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs" / "monitoring.md").read_text("utf-8")
+LOG_EVENTS = (ROOT / "docs" / "log-events.md").read_text("utf-8")
 ALERTS = ROOT / "examples" / "monitoring" / "alerts.yml"
 DASHBOARD = ROOT / "examples" / "monitoring" / "dashboard.json"
 
@@ -35,9 +36,9 @@ SERIES = {
 """Type of a metric -> the endings of its series."""
 
 
-def section(heading: str) -> str:
+def section(heading: str, page: str = PAGE) -> str:
     """The text between a heading and the next one, at any level."""
-    return re.split(r"\n##+ ", PAGE.split(f"## {heading}\n")[1])[0]
+    return re.split(r"\n##+ ", page.split(f"## {heading}\n")[1])[0]
 
 
 def rows(heading: str) -> list[list[str]]:
@@ -57,9 +58,9 @@ def test_every_log_event_is_on_the_page() -> None:
     does.
     """
     listed: dict[str, set[str]] = {}
-    for heading in re.findall(r"^### (.+)$", PAGE.split("\n## Log events\n")[1], re.MULTILINE):
+    for heading in re.findall(r"^## (.+)$", LOG_EVENTS, re.MULTILINE):
         level = heading.split()[0].lower().removesuffix("s")
-        for events in re.findall(r"^- ((?:`[^`]+`,?\s*)+):", section(heading), re.MULTILINE):
+        for events in re.findall(r"^- ((?:`[^`]+`,?\s*)+):", section(heading, LOG_EVENTS), re.MULTILINE):
             for event in named(events):
                 listed.setdefault(event, set()).add(level)
     assert logged_events() == listed

@@ -361,13 +361,17 @@ def test_the_stateful_set_starts_its_pods_together() -> None:
     assert "Parallel" == spec_of("statefulset.yaml", "StatefulSet")["podManagementPolicy"]
 
 
-def test_the_manual_shows_the_same_manifests() -> None:
-    """It shows the whole of statefulset.yaml, and the variables in which deployment.yaml differs."""
+def test_the_manual_describes_the_same_manifests() -> None:
+    """It links to both, names what to change in them, and shows the variables in which deployment.yaml differs."""
     page = (EXAMPLES.parent / "docs" / "kubernetes.md").read_text("utf-8")
-    [shown] = (list(yaml.safe_load_all(text)) for text in re.findall(r"```yaml\n(.*?)```", page, re.DOTALL))
     files = {file: list(yaml.safe_load_all((DEPLOY / file).read_text("utf-8"))) for file in MANIFESTS}
-    assert shown == files["statefulset.yaml"]
-    assert ["Deployment"] == [part["kind"] for part in files["deployment.yaml"] if part not in shown]
+    assert set(MANIFESTS) == set(re.findall(r"\]\(\.\./examples/deploy/(.+?)\)", page))
+    assert "```yaml" not in page, "link to the manifests, because a copy would go out of date"
+    for name in ("registry.example.org/shop:1", "BUCKET", "minDomains", "REPLIKV_MEMBERS"):
+        assert f"`{name}`" in page
+        assert name in yaml.safe_dump(files["statefulset.yaml"])
+    differing = [part["kind"] for part in files["deployment.yaml"] if part not in files["statefulset.yaml"]]
+    assert ["Deployment"] == differing
     variables = re.findall(r"^\| `(REPLIKV_\w+)` \| `(.+)` \|$", page, re.MULTILINE)
     assert variables
     assert variables == [(name, variables_of("deployment.yaml")[name]) for name, _ in variables]

@@ -1,6 +1,6 @@
 """A private member is used only within its own top-level package, so a change to it can break nothing else.
 
-Other packages use the internal interfaces that docs/architecture.md lists. ``testing/`` is exempt, because it checks
+Other packages use the internal interfaces that CONTRIBUTING.md lists. ``testing/`` is exempt, because it checks
 internal state, and so is generated code.
 """
 

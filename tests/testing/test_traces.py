@@ -1,6 +1,6 @@
 """Traces of real runs are accepted as steps of etcd's specification, and falsified traces are rejected.
 
-``python -m replikv.testing simulate --trace FILE`` writes traces; docs/extending.md describes them.
+``python -m replikv.testing simulate --trace FILE`` writes traces; tests/README.md describes them.
 """
 
 from __future__ import annotations

@@ -46,6 +46,25 @@ class Schedule(ScheduleBase):
     resort. If a job is already due when the first process starts, that process runs it. Idle jobs cause no extra
     network traffic.
 
+    A development server's reloader runs no jobs. However, a script that starts the cluster more than a second before
+    ``app.run()`` may run jobs in the meantime, unless you pass ``autostart=False``.
+
+    When the program exits, jobs get their grace period before Python closes its thread pools. If other threads outlive
+    the main thread, runs that start later cannot use a ``ThreadPoolExecutor``.
+
+    A process that declares jobs but has not started its cluster five seconds after its imports logs the warning
+    ``jobs do not run in this process``. Django and Flask commands, a server's supervisor and processes with
+    ``REPLIKV_JOBS=false`` do not. If no process runs a job for 15 seconds, the process that declares the job logs
+    ``no process runs a job``, and its :meth:`Cluster.doctor` reports that the job "runs in no process".
+
+    If a job's exception quotes a secret in its message or an attribute, logging handlers such as Sentry's receive a
+    masked copy, and the log's ``reason`` field has the masked traceback. The same applies if the secret is in a cause
+    or in a member of an exception group. The copy has the original's type name, files, lines and functions, but no
+    attributes or local variables, and ``isinstance`` does not match it to the original class. If a line of source code
+    in the traceback contains a secret, its file name is put in angle brackets, so that handlers do not read the file.
+    Any other exception is passed on unchanged, with its local variables. The surrounding source code that handlers read
+    is never masked, and neither is what Sentry's ``add_full_stack`` collects.
+
     Args:
         cluster: The cluster, which does not have to be running yet.
         ttl_s: How many seconds the other processes wait before taking over from one that has died. See
@@ -111,7 +130,8 @@ class Schedule(ScheduleBase):
                 more than 20 times.
             timeout_s: How many seconds a run may take. After that, the run is aborted: ``run.fence`` fails and
                 ``run.lost`` is set. The next run may start once the function has stopped, or else after the schedule's
-                ``ttl_s``. By default, there is no limit.
+                ``ttl_s``. By default, there is no limit. If ten of a job's threads are stuck in one process, that
+                process stops running the job until one of them exits.
             retries: How many more times to try a run that raises an exception or times out. The delay starts at about a
                 second and doubles each time. It is capped at the job's interval or ten minutes, whichever is shorter.
             grace_s: How many seconds a shutdown waits for a run in progress before aborting it. Defaults to
@@ -154,7 +174,8 @@ class Schedule(ScheduleBase):
 
         If the clock is set back, the job waits for its next scheduled time, whereas an :meth:`every` job keeps its
         usual interval. If that adds more than a day to the wait, the job is rescheduled and may repeat a run. A job of
-        either kind with ``missed="all"`` always waits, because it has already performed every run up to that time.
+        either kind with ``missed="all"`` always waits, because it has already performed every run up to that time. To
+        reset such a job, delete the key ``_replikv/jobs/NAME/state``.
 
         ``line`` and ``zone`` can be functions that read live settings, as in :meth:`every`. An enum member stands for
         its value.
@@ -191,7 +212,8 @@ class Schedule(ScheduleBase):
         If the function returns or raises an exception, or its process dies, it is started again. The delay starts at
         about a second and doubles up to about a minute. Once the function has run for a minute, the delay is reset, and
         :meth:`Cluster.doctor` stops reporting the last error. After an exception, it starts in another process, and on
-        another host if there is one. If it keeps returning at once, :meth:`Cluster.doctor` shows a notice.
+        another host if there is one. If it fails everywhere, the processes take turns. If it keeps returning at once,
+        that is not a failure, but :meth:`Cluster.doctor` shows a notice.
 
         A shutdown, a pause or the loss of the lease ends the run without a grace period: a coroutine is interrupted,
         and ``run.lost`` is set. A regular function should take a :class:`Run` and check ``run.lost``, because nothing

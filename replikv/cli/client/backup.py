@@ -39,8 +39,10 @@ def backup(peer: ControlClient, file: Path, local: bool, as_json: bool) -> Exit:
 
     The file is unencrypted, and readable only by its owner. A crash leaves at most a *.tmp file, which you can delete.
 
-    If the peer runs in another container, the file is written in this one. If the directory here is read-only, a tmpfs
-    or on the container's root file system, and the peer has a directory with the same path, the peer writes one too.
+    If the peer runs in another container, the file is written in this one. If its directory does not exist here, the
+    peer writes the file in its own container instead. If the directory here is read-only, a tmpfs or on the container's
+    root file system, and the peer has a directory with the same path, as with /tmp, the peer writes one too. Nothing
+    deletes the peer's copy. To upload a backup without leaving one there, use a directory from 'mktemp -d'.
 
     The command says where the files went, on standard error or in the written_by field of --json, which lists
     "command", "peer" or both. It fails if neither side can write, or if the peer's directory is on a writable volume

@@ -54,9 +54,21 @@ def check(
     reject or ignore any value.
 
     The values are those of the running cluster, or of any file that 'replikv import' reads. A file is checked as if it
-    were all that is stored.
+    were all that is stored, so if a validator needs a secret that is not in the file, provide one through the
+    environment. Unless the file is an export, a value that the class would misread, such as 1.000 for an integer, fails
+    too.
 
-    The module's clusters are empty and in memory, and run no jobs or callbacks. The rest of its code runs as usual.
+    The module's clusters are empty and in memory, and run no jobs or callbacks, so it can safely start them. The rest
+    of its code runs as usual, and its locks and leaderships exclude no other process. A process that it spawns is
+    isolated only if it inherits the environment.
+
+    The output never quotes secrets, credentials, or the value of a key that has no field. If the import fails, the
+    error masks the credentials in the environment and in pydantic's input, but not a secret that has an ordinary name.
+
+    Typed maps, objects that are bound after the import, and job schedules that come from a setting are not checked. It
+    is an error if the module binds nothing, or if none of the file's keys is under a bound prefix. A cluster with
+    nothing under the prefix passes with "checked 0 values". If you expected more, see whether the new code has changed
+    the prefix.
     """
     if not re.fullmatch(r"\w+(\.\w+)*(:\w+(\.\w+)*(\(\))?)?", module) or (
         module.endswith(".py") and os.path.isfile(module)

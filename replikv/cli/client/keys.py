@@ -152,6 +152,10 @@ def put(
 
     Without --ttl, --keep-ttl or --lease, the key is permanent, even if it had a TTL before. If the key has already
     expired, --keep-ttl stores nothing and exits with 3.
+
+    A live setting is validated by a process on this host that has bound it, even in another container. If none responds
+    within two seconds, the value is stored unchecked. If it is invalid, the application ignores it, and
+    'replikv doctor' reports it.
     """
     if keep_ttl and (ttl is not None or lease is not None):
         raise click.UsageError("--keep-ttl cannot be combined with --ttl or --lease")

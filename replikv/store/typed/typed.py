@@ -284,6 +284,10 @@ class TypedStore(LocalReads, Generic[T]):
 
         Two values are equal if their stored fields are equal. A value read from this store therefore equals the stored
         one, whichever schema version it was stored with. See :meth:`Store.compare_and_set`.
+
+        The exception is a record that lacks a field whose ``default_factory`` returns a new value each time, such as
+        ``uuid4``. Every read then gives the field a different value, so the comparison always fails. For such a record,
+        read it with ``entry(key)``, and call ``replace(key, entry.value, revision=entry.mod_revision, lease=KEEP)``.
         """
         old = None if expected is ABSENT else self._schema.encode(key, expected, is_written=False)
         new = ABSENT if value is ABSENT else self._schema.encode(key, value)
