@@ -83,8 +83,9 @@ class Applier:
         """Apply an entry's commands until the clock reaches ``until``, and return whether all of them were applied."""
         if self._commands is None:
             self._commands, self._offset = unpack_commands(entry.data), 0
+        first = self._offset  # always make progress, because reading the clock may take longer than a short slice
         while self._offset < len(self._commands):
-            if self._offset and clock() >= until:
+            if self._offset > first and clock() >= until:
                 return False
             commands = self._commands[self._offset : self._offset + self.commands_per_clock_check]
             results = self._replica.apply_some(commands)

@@ -89,6 +89,11 @@ def test_a_time_slice_makes_progress_even_if_its_deadline_has_passed(record: Rec
     assert [1] == record.apply(looks=0)
 
 
+def test_an_entry_is_resumed_even_if_every_deadline_has_passed(record: Record) -> None:
+    record.applier.add([entry(1, 2 * COMMANDS_PER_CLOCK_CHECK + 1)])
+    assert [[], [], [1]] == [record.apply(looks=0) for _ in range(3)]
+
+
 def test_a_snapshot_replaces_pending_entries(record: Record) -> None:
     """This includes the rest of an entry that is partly applied."""
     record.applier.add([entry(1, 2 * COMMANDS_PER_CLOCK_CHECK), entry(2, 1)])

@@ -148,7 +148,8 @@ class ObservedApplier(Applier):
     def apply(self, until: float, clock: Callable[[], float]) -> list[Entry]:
         """Call :meth:`Applier.apply` with a clock that advances every time it is read."""
         options, driver = self.observer.process.world.options, self.observer.driver
-        done = super().apply(until, itertools.count(clock(), options.apply_look_s).__next__)
+        now = clock() if self.at_boundary else clock() + options.apply_look_s  # resuming an entry takes time too
+        done = super().apply(until, itertools.count(now, options.apply_look_s).__next__)
         if options.drills and not self.at_boundary:
             driver.snapshots.requested = True  # as if the application had just requested a snapshot
         return done
