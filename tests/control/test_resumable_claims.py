@@ -107,6 +107,7 @@ async def test_a_key_that_was_overwritten_between_two_calls_gets_its_lease_back(
         assert cluster.store.leases() == [cluster.store.entry(claim["key"]).lease]
 
 
+@pytest.mark.posix("on Windows, the command sets a signal handler, which only the main thread may do")
 async def test_the_cli_does_not_mistake_a_full_peer_for_an_older_one(tmp_path, capsys):
     async with peer(tmp_path) as (_, start):
         for _ in range(CLIENTS_MAX):

@@ -16,7 +16,9 @@ ROOT = Path(__file__).resolve().parents[2]
 
 def is_module(name):
     path = ROOT.joinpath(*name.split("."))
-    return path.with_suffix(".py").is_file() or (path / "__init__.py").is_file()
+    files = [path.with_suffix(".py"), path / "__init__.py"]
+    # The file system may ignore case, and then finds replikv/aio/cluster.py for the class replikv.aio.Cluster.
+    return name.islower() and any(file.is_file() for file in files)
 
 
 def module_of(name):

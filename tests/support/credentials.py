@@ -6,12 +6,14 @@ import datetime
 import itertools
 import socket
 import ssl
+import sys
 from collections.abc import Mapping
 from pathlib import Path
 
 import trustme
 
 from replikv import TlsFiles
+from support.polling import wait_until
 
 DAY = datetime.timedelta(days=1)
 AUTHORITY = trustme.CA(key_type=trustme.KeyType.ECDSA)
@@ -21,7 +23,7 @@ _versions = itertools.count()
 
 
 class Credentials:
-    """Three symbolic links. By default, the certificate lists the name and all loopback addresses that tests use."""
+    """Three files. By default, the certificate lists the name and all loopback addresses that tests use."""
 
     def __init__(self, directory: Path, name: str, **certificate) -> None:
         self._name = name
@@ -56,11 +58,11 @@ class Credentials:
 def _swap(link: Path, content: bytes) -> None:
     target, staged = link.with_name(f"{link.name}.{next(_versions)}"), link.with_name("staged")
     target.write_bytes(content)
-    try:
+    if sys.platform == "win32":  # symbolic links need a privilege there, and Wine silently ignores them
+        wait_until(lambda: target.replace(link), retry_on=PermissionError)  # a peer's thread may be reading the file
+    else:
         staged.symlink_to(target)
-    except OSError:  # Windows may not allow symbolic links
-        staged = target
-    staged.replace(link)
+        staged.replace(link)
 
 
 def presented_names(address: str, variables: Mapping[str, str]) -> set[str]:

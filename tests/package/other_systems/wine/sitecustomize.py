@@ -1,10 +1,12 @@
-"""Works around a gap in Wine 8 that keeps trio from starting. ``.ci/wine-python`` installs this file.
+"""Works around two gaps in Wine 8. ``.ci/wine-python`` installs this file.
 
-When trio starts, it compares the results of two socket ioctls to detect layered service providers. Wine implements only
-one of them, and has no such providers.
+- When trio starts, it compares the results of two socket ioctls to detect layered service providers. Wine implements
+  only one of them, and has no such providers.
+- ``os.getppid`` calls ``PssCaptureSnapshot``, which Wine lacks, so the process aborts.
 """
 
 import importlib.machinery
+import os
 import sys
 
 
@@ -25,4 +27,15 @@ class Finder:
         return spec
 
 
+def getppid():
+    import ctypes  # noqa: PLC0415  # most processes never need it
+
+    information = (ctypes.c_size_t * 6)()  # PROCESS_BASIC_INFORMATION, whose last field is the parent's ID
+    query, this_process = ctypes.WinDLL("ntdll").NtQueryInformationProcess, ctypes.c_void_p(-1)
+    if status := query(this_process, 0, information, ctypes.sizeof(information), None):
+        raise OSError(f"NtQueryInformationProcess failed with status {status}")
+    return information[5]
+
+
 sys.meta_path.insert(0, Finder)
+os.getppid = getppid
