@@ -206,9 +206,12 @@ def _known_fields(descriptor: Any, given: object) -> dict[str, Any]:
         field = _fields(descriptor).get(name)
         if field is None or value is None:
             continue
-        if field.type == field.TYPE_BYTES and not _is_base64(value):
-            raise ValueError(f"{name} must be Base64")
-        if field.message_type is None:
+        if field.type == field.TYPE_BYTES:
+            if not _is_base64(value):
+                raise ValueError(f"{name} must be Base64")
+            # protobuf calls urlsafe_b64decode(), in which Python 3.15 deprecates "+" and "/".
+            known[field.name] = value.replace("+", "-").replace("/", "_")
+        elif field.message_type is None:
             known[field.name] = value
         elif isinstance(value, list):
             known[field.name] = [_known_fields(field.message_type, item) for item in value]

@@ -41,6 +41,14 @@ async def test_one_connection_carries_many_calls(autojump_clock):
         assert "a" == (await http.call("/v3/cluster/member/list"))[1]["members"][0]["name"]
 
 
+@pytest.mark.parametrize("encoded", ["+/+/", "-_-_"], ids=["standard", "URL-safe"])
+async def test_both_base64_alphabets_are_accepted(autojump_clock, encoded):
+    """Warnings are errors in the tests, so this also shows that neither alphabet causes one."""
+    async with served() as (_, http):
+        assert 200 == (await http.call(PUT, {"key": b"a", "value": encoded}))[0]
+        assert "+/+/" == (await http.call(RANGE, {"key": b"a"}))[1]["kvs"][0]["value"]
+
+
 async def test_a_large_range_is_returned_as_one_json_object(autojump_clock):
     """The server writes it in several pieces."""
     async with served() as (cluster, http):
