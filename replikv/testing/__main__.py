@@ -306,6 +306,23 @@ def _interruptions() -> Iterator[list[int]]:
         signal.signal(signal.SIGINT, before)
 
 
+@contextlib.contextmanager
+def _sigint_blocked() -> Iterator[None]:
+    """Delay Ctrl-C until the end of the block, except on Windows, which has no signal masks.
+
+    A worker that starts in the block inherits the mask. This protects it while it imports the simulator, before
+    ``init_worker`` can ignore the signal.
+    """
+    if sys.platform == "win32":
+        yield
+    else:
+        before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+        try:
+            yield
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
 def _reports(
     pool: ProcessPoolExecutor, seeds: range, values: dict[str, str], options: argparse.Namespace, began: float
 ) -> Iterator[Report]:
@@ -313,7 +330,8 @@ def _reports(
     for seed in seeds:
         if options.seconds is not None and time.monotonic() - began >= options.seconds:
             break
-        waiting.append(pool.submit(run_seed, seed, values, options.planted))
+        with _sigint_blocked():  # submit() may start a worker
+            waiting.append(pool.submit(run_seed, seed, values, options.planted))
         if len(waiting) >= _SEEDS_AHEAD * options.jobs:
             yield waiting.popleft().result()
     while waiting:

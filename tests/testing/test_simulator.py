@@ -19,6 +19,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.polling import wait_until
 from support.simulated import can_write, machines, start
 
 from replikv.machine.cluster_settings import KNOWN_VERSION
@@ -480,8 +481,40 @@ def test_a_run_of_many_seeds_can_be_interrupted() -> None:
     assert "stopped: " in errors
     assert "--planted acknowledge-before-sync --transcript" in told
     assert " failed; " in told
-    with pytest.raises(ProcessLookupError):
-        os.killpg(process.pid, 0)
+    # With the forkserver start method, multiprocessing's own helpers exit after the command, and init reaps them.
+    wait_until(lambda: is_empty(process.pid), within_s=30)
+
+
+def is_empty(process_group: int) -> bool:
+    try:
+        os.killpg(process_group, 0)
+    except ProcessLookupError:
+        return True
+    return False
+
+
+INTERRUPTED_BY_ITS_WORKER = """
+import multiprocessing, os, signal, sys
+from replikv.testing.__main__ import main
+
+if __name__ == "__main__":
+    multiprocessing.set_start_method(sys.argv[1])
+    sys.exit(main(["simulate", "--seeds", "1..100", "--jobs", "2", "--set", "chaos_s=1", "--set", "peers=1"]))
+else:
+    os.killpg(0, signal.SIGINT)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.posix("sends SIGINT to a process group")
+@pytest.mark.parametrize("start_method", ["spawn", "forkserver"])
+def test_a_run_can_be_interrupted_while_its_workers_start(tmp_path: Path, start_method: str) -> None:
+    (tmp_path / "run.py").write_text(INTERRUPTED_BY_ITS_WORKER)
+
+    command = [sys.executable, tmp_path / "run.py", start_method]
+    result = subprocess.run(command, capture_output=True, text=True, start_new_session=True, timeout=120, check=False)
+
+    assert (130, "stopped: waiting for the running seeds\n") == (result.returncode, result.stderr)
 
 
 @pytest.mark.slow
