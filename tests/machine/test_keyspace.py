@@ -508,7 +508,8 @@ def test_keys_and_history_add_few_gc_tracked_objects(build: Callable[[int], Keys
 
     assert 20_000 == len(keyspace)
     assert 1000 == len(keyspace._log)
-    assert 0.01 * len(keyspace) > len(gc.get_objects()) - before
+    shards = len(keyspace._records) if sys.version_info >= (3, 14) else 0  # a fixed number of dicts, always tracked
+    assert 0.01 * len(keyspace) > len(gc.get_objects()) - before - shards
     things = [*records_of(keyspace).values(), *keyspace._skip_index.values(), *keyspace._log.values()]
     assert [] == [thing for thing in things if gc.is_tracked(thing)]
 

@@ -18,6 +18,7 @@ from typing import Any
 
 import pytest
 from harness import PROGRAMS_DIR
+from support.fetching import fetch
 from support.polling import wait_until
 from support.ports import ports_in_a_row
 
@@ -64,7 +65,7 @@ class Server:
         request = urllib.request.Request(
             self._url + path, body, {"content-type": "application/json"}, method="GET" if value is None else "PUT"
         )
-        with urllib.request.urlopen(request, timeout=PATIENCE_S) as answer:
+        with fetch(request, timeout=PATIENCE_S) as answer:
             return json.load(answer)
 
     def wait_for(self, path: str, condition: Callable[[Any], bool], value: object = None) -> Any:

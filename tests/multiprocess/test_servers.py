@@ -17,6 +17,7 @@ from typing import Any
 
 import pytest
 from harness import PROGRAMS_DIR
+from support.fetching import fetch
 from support.polling import wait_until
 from support.ports import ports_in_a_row
 from support.systems import LINUX
@@ -58,11 +59,11 @@ class Server:
         """Set the flag, and return whether that has worked."""
         headers = {"content-type": "application/json"}
         request = urllib.request.Request(self._url, json.dumps(value).encode(), headers, method="PUT")
-        with urllib.request.urlopen(request, timeout=PATIENCE_S) as answer:
+        with fetch(request, timeout=PATIENCE_S) as answer:
             return answer.status == 200
 
     def get(self) -> Any:
-        with urllib.request.urlopen(self._url, timeout=PATIENCE_S) as answer:
+        with fetch(self._url, timeout=PATIENCE_S) as answer:
             return json.load(answer)["value"]
 
     def places(self) -> set[int]:

@@ -5,9 +5,9 @@ import re
 import subprocess
 import sys
 import time
-import urllib.request
 
 import pytest
+from support.fetching import fetch
 from support.pages import blocks_of, environment, files_of
 from support.tiers import long, slow
 
@@ -107,7 +107,7 @@ def shell(directory, words):
 
 def wait_for_price(port, price):
     while True:
-        with contextlib.suppress(OSError), urllib.request.urlopen(f"http://{HOST}:{port}/price") as answer:
+        with contextlib.suppress(OSError), fetch(f"http://{HOST}:{port}/price") as answer:
             if int(answer.read()) == price:
                 return
         time.sleep(0.05)
@@ -117,7 +117,7 @@ def wait_for_both_workers(port, discount):
     workers = set()
     while len(workers) < 2:
         try:
-            with urllib.request.urlopen(f"http://{HOST}:{port}/worker") as answer:
+            with fetch(f"http://{HOST}:{port}/worker") as answer:
                 pid, seen = re.findall(rb"\d+", answer.read())
         except OSError:
             time.sleep(0.05)

@@ -7,11 +7,11 @@ import signal
 import subprocess
 import sys
 import time
-import urllib.request
 from pathlib import Path
 
 import pytest
 from starlette.testclient import TestClient
+from support.fetching import fetch
 from support.pages import ROOT, blocks_of, environment
 from support.systems import LINUX, WINDOWS
 
@@ -90,7 +90,7 @@ def project(request, tmp_path):
 
 def wait_for_price(server, port, price):
     while server.poll() is None:
-        with contextlib.suppress(OSError), urllib.request.urlopen(f"http://{HOST}:{port}/price", timeout=30) as answer:
+        with contextlib.suppress(OSError), fetch(f"http://{HOST}:{port}/price", timeout=30) as answer:
             if int(answer.read()) == price:
                 return
         time.sleep(0.1)

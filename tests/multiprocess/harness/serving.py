@@ -11,13 +11,13 @@ import signal
 import subprocess
 import sys
 import textwrap
-import urllib.request
 from collections.abc import Iterator
 from http.client import HTTPException
 from pathlib import Path
 from typing import Any
 
 import pytest
+from support.fetching import fetch
 from support.polling import wait_until
 
 from replikv.blocking import Cluster
@@ -192,12 +192,11 @@ class Project:
 
     def get(self, path: str = "/") -> dict[str, Any]:
         """Request a page, retrying until the server responds."""
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
         def attempt() -> Any:
             with (
                 contextlib.suppress(OSError, HTTPException, ValueError),
-                opener.open(f"http://{HOST}:{self.port}{path}", timeout=DEADLINE_S) as response,
+                fetch(f"http://{HOST}:{self.port}{path}", timeout=DEADLINE_S) as response,
             ):
                 return json.load(response)
 

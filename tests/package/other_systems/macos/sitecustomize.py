@@ -47,6 +47,23 @@ def control_file(descriptor, command, argument=0):
     return 0
 
 
+if not hasattr(os, "pidfd_open"):
+    # Trio still takes the system for Linux. On a Python build without this function, such as conda-forge's, it would
+    # look up syscall() itself, which audit() forbids.
+    import ctypes
+
+    syscall = ctypes.CDLL(None, use_errno=True).syscall
+    SYS_PIDFD_OPEN = 434
+
+    def pidfd_open(pid, flags=0):
+        descriptor = syscall(*map(ctypes.c_long, (SYS_PIDFD_OPEN, pid, flags)))
+        if descriptor < 0:
+            fail(ctypes.get_errno())
+        return descriptor
+
+    os.pidfd_open = pidfd_open
+
+
 def audit(event, arguments):
     if event in ("socket.bind", "socket.connect") and arguments[0].family == socket.AF_UNIX:
         path = os.fsencode(arguments[1])
