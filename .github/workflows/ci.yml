@@ -33,7 +33,7 @@ jobs:
           fetch-depth: 0
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: python -m venv .venv && .venv/bin/pip install -e '.[cli]' && .venv/bin/replikv demo
       - run: .venv/bin/pip install -e '.[test]' && .venv/bin/pytest
 
@@ -49,7 +49,7 @@ jobs:
           fetch-depth: 0
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: python -m venv .venv && .venv\Scripts\pip install -e ".[cli]" && .venv\Scripts\replikv demo
       - run: .venv\Scripts\pip install -e ".[test]" && .venv\Scripts\pytest
 
@@ -66,6 +66,6 @@ jobs:
           fetch-depth: 0
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: python -m pip install -e ".[test]"
       - run: python -m pytest -m portable

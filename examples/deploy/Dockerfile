@@ -1,6 +1,6 @@
 # An image of examples/service.py, for compose.yaml or either Kubernetes manifest. Build it from the repository root:
 #   docker build -t service -f examples/deploy/Dockerfile .
-FROM python:3.13-slim
+FROM python:3.15-slim
 WORKDIR /service
 COPY pyproject.toml README.md LICENSE NOTICE ./
 COPY replikv replikv

@@ -1,5 +1,5 @@
 # The image for compose.yaml, which provides the replikv repository as the build context named "replikv".
-FROM python:3.13-slim
+FROM python:3.15-slim
 WORKDIR /app
 COPY --from=replikv pyproject.toml README.md LICENSE NOTICE /src/
 COPY --from=replikv replikv /src/replikv

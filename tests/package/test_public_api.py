@@ -142,7 +142,7 @@ def layers() -> dict[str, int]:
 def forwarders() -> set[str]:
     """Modules that only forward documented imports, as listed in pyproject.toml."""
     contract = next(contract for contract in CONTRACTS if contract["type"] == "layers")
-    importers = {line.split(" -> ")[0] for line in contract["ignore_imports"]}
+    importers = {line.split(" -> ")[0] for line in contract["ignored_imports"]}
     return {importer.removeprefix("replikv.").replace(".", "/") + ".py" for importer in importers}
 
 
