@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import collections
 import contextlib
+import multiprocessing
 import os
 import shlex
 import signal
@@ -260,7 +261,7 @@ def _simulate(seeds: range, values: dict[str, str], options: argparse.Namespace)
     simulated_s = 0.0
     done = 0
     terminal = sys.stderr.isatty()
-    with _interruptions() as interruptions, ProcessPoolExecutor(options.jobs, initializer=init_worker) as pool:
+    with _interruptions() as interruptions, _pool(options.jobs) as pool:
         for report in _reports(pool, seeds, values, options, began):
             done += 1
             counts += report.counts
@@ -290,6 +291,13 @@ def _simulate(seeds: range, values: dict[str, str], options: argparse.Namespace)
     if unreached:
         sys.stdout.write(f"never reached: {'; '.join(unreached)}\n")
     return INTERRUPTED if stopped else int(bool(failures or unreached))
+
+
+def _pool(jobs: int) -> ProcessPoolExecutor:
+    # The whole program shares one fork server, which would keep the signal mask of _sigint_blocked() for good.
+    method = multiprocessing.get_start_method()
+    context = multiprocessing.get_context("spawn" if method == "forkserver" else method)
+    return ProcessPoolExecutor(jobs, context, initializer=init_worker)
 
 
 @contextlib.contextmanager

@@ -481,7 +481,7 @@ def test_a_run_of_many_seeds_can_be_interrupted() -> None:
     assert "stopped: " in errors
     assert "--planted acknowledge-before-sync --transcript" in told
     assert " failed; " in told
-    # With the forkserver start method, multiprocessing's own helpers exit after the command, and init reaps them.
+    # Unless the workers are forked, multiprocessing's resource tracker exits after the command, and init reaps it.
     wait_until(lambda: is_empty(process.pid), within_s=30)
 
 
@@ -515,6 +515,32 @@ def test_a_run_can_be_interrupted_while_its_workers_start(tmp_path: Path, start_
     result = subprocess.run(command, capture_output=True, text=True, start_new_session=True, timeout=120, check=False)
 
     assert (130, "stopped: waiting for the running seeds\n") == (result.returncode, result.stderr)
+
+
+STARTS_A_PROCESS_AFTERWARDS = """
+import multiprocessing, signal, sys
+from replikv.testing.__main__ import main
+
+def print_blocked_signals():
+    print("blocked:", signal.pthread_sigmask(signal.SIG_BLOCK, []))
+
+if __name__ == "__main__":
+    multiprocessing.set_start_method("forkserver")
+    main(["simulate", "--seeds", "1..2", "--jobs", "2", "--set", "chaos_s=1", "--set", "peers=1"])
+    sys.stdout.flush()
+    multiprocessing.Process(target=print_blocked_signals).start()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.posix("reads the signal mask")
+def test_a_run_leaves_no_signal_blocked_in_the_programs_later_processes(tmp_path: Path) -> None:
+    (tmp_path / "run.py").write_text(STARTS_A_PROCESS_AFTERWARDS)
+
+    printed = subprocess.check_output([sys.executable, tmp_path / "run.py"], text=True, timeout=120)
+
+    assert "2 seeds" in printed
+    assert "blocked: set()" == printed.splitlines()[-1]
 
 
 @pytest.mark.slow
