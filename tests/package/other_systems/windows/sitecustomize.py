@@ -6,6 +6,7 @@ sockets still behave as on Linux, and ``sys.platform`` stays "linux". ``.ci/rele
 
 import errno
 import fcntl
+import importlib
 import multiprocessing
 import os
 import shutil
@@ -34,6 +35,10 @@ def locking(descriptor, mode, length):
 
 msvcrt.locking = locking
 sys.modules["msvcrt"] = msvcrt
+
+# Windows has no descriptors for directories. shutil checks that on import, to choose how rmtree() works.
+os.supports_dir_fd.clear()
+importlib.reload(shutil)
 
 statvfs = os.statvfs
 
@@ -108,5 +113,4 @@ def rename(source, target, **options):
 replace = guarded(os.replace)
 os.open, os.replace, os.rename = open_no_directory, replace, rename
 os.unlink, os.remove, os.rmdir = map(guarded, (os.unlink, os.remove, os.rmdir))
-shutil._use_fd_functions = False
 tempfile.TemporaryFile = tempfile.NamedTemporaryFile
