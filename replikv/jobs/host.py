@@ -70,6 +70,14 @@ class JobHost:
         """Do not start a function again. If it is running, it continues."""
         self._tasks.remove(name)
 
+    async def check_may_start(self) -> None:
+        """Raise ``Cancelled`` if the calling job task has been told to stop, even if its cancellation is still pending.
+
+        No await may come between this and :meth:`delaying_shutdown`, or a shutdown could miss the run.
+        """
+        self._switch.apply_now()
+        await trio.lowlevel.checkpoint_if_cancelled()
+
     @contextlib.contextmanager
     def delaying_shutdown(self, grace_s: float) -> Iterator[None]:
         """Keep the peer running during a job's run. Once it is cancelled, the block must exit within a bounded time."""

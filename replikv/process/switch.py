@@ -44,6 +44,13 @@ class Switch:
                 with contextlib.suppress(trio.RunFinishedError):  # its loop has exited, or runs in the parent process
                     follower.token.run_sync_soon(self._update, follower)
 
+    def apply_now(self) -> None:
+        """Make the tasks in the caller's event loop follow the state now, instead of a step of the loop later."""
+        token = trio.lowlevel.current_trio_token()
+        for follower in self._followers.copy():
+            if follower.token is token:
+                self._update(follower)
+
     def _update(self, follower: _Follower) -> None:
         if follower.is_on != self._is_on:
             follower.scope.cancel()

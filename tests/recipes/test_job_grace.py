@@ -201,3 +201,27 @@ def test_a_job_can_enter_the_cluster_before_and_during_a_shutdown_without_keepin
     else:
         trio.run(main) if api == "trio" else asyncio.run(main())
     assert ["sent", "done"] == results
+
+
+async def test_a_run_that_is_being_claimed_does_not_start_after_the_wait_for_runs(autojump_clock):
+    """At process exit, Python closes its thread pools after that wait. Try it at each step of the event loop."""
+
+    async def events_after(steps):
+        events = []
+        async with Cluster("a") as cluster:
+            await cluster.store.barrier()
+
+            @Schedule(cluster).every(days=1)
+            async def work():
+                events.append("started")
+                await trio.sleep(1)
+                events.append("done")
+
+            for _ in range(steps):
+                await trio.lowlevel.checkpoint()
+            await cluster._lifecycle.finish_jobs()
+            events.append("waited")
+            await trio.sleep(3)
+        return tuple(events)
+
+    assert {("waited",), ("started", "done", "waited")} == {await events_after(steps) for steps in range(80)}

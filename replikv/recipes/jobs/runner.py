@@ -190,7 +190,7 @@ class JobRunner:
             run = await records.claim(self._store, attempt, unchanged)
         on_claimed()
         if run is not None:
-            await trio.lowlevel.checkpoint_if_cancelled()
+            await self._process.cluster.job_host.check_may_start()
             await self._supervise(attempt, run)
             if self.job.is_permanent and attempt.outcome == "failed":
                 self._failed = run.token
