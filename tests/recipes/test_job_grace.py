@@ -11,7 +11,8 @@ import replikv
 from replikv import Cluster, Settings, aio, blocking
 from replikv.aio import recipes as aio_recipes
 from replikv.blocking import recipes as blocking_recipes
-from replikv.control.jobs import describe_job
+from replikv.control.jobs import describe_job, steer_job
+from replikv.jobs.state import JobKeys
 from replikv.recipes import Schedule
 
 
@@ -225,3 +226,34 @@ async def test_a_run_that_is_being_claimed_does_not_start_after_the_wait_for_run
         return tuple(events)
 
     assert {("waited",), ("started", "done", "waited")} == {await events_after(steps) for steps in range(80)}
+
+
+@pytest.mark.parametrize("is_permanent", [False, True], ids=["requested while paused", "permanent"])
+async def test_another_process_promptly_takes_a_run_that_was_claimed_but_not_begun(is_permanent, autojump_clock):
+    async with running() as peers, trio.open_nursery() as nursery:
+        nodes = []
+
+        def declare(cluster):
+            async def work():
+                nodes.append(id_of(cluster))
+                await trio.sleep(600 if is_permanent else 0)
+
+            schedule = Schedule(cluster)
+            (schedule.forever() if is_permanent else schedule.every(days=1))(work)
+
+        leader = await peers.leader()
+        follower = peers.without(leader)[0]
+        declare(follower)
+        await trio.sleep(1)
+        await steer_job(leader.store, "work", "pause")
+        await trio.sleep(1)
+        nodes.clear()
+
+        async with leader.store.watch(JobKeys("work").running) as claims:
+            nursery.start_soon(steer_job, leader.store, "work", "resume" if is_permanent else "run")
+            await anext(claims)  # the follower does not know yet that its claim has succeeded
+            await follower._lifecycle.finish_jobs()
+        declare(leader)
+        await trio.sleep(0.3)
+
+        assert [id_of(leader)] == nodes

@@ -190,7 +190,11 @@ class JobRunner:
             run = await records.claim(self._store, attempt, unchanged)
         on_claimed()
         if run is not None:
-            await self._process.cluster.job_host.check_may_start()
+            try:
+                await self._process.cluster.job_host.check_may_start()
+            except trio.Cancelled:
+                attempt.graceful = True  # so that a permanent task restarts elsewhere without a backoff
+                raise
             await self._supervise(attempt, run)
             if self.job.is_permanent and attempt.outcome == "failed":
                 self._failed = run.token
