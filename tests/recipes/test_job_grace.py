@@ -257,3 +257,32 @@ async def test_another_process_promptly_takes_a_run_that_was_claimed_but_not_beg
         await trio.sleep(0.3)
 
         assert [id_of(leader)] == nodes
+
+
+@pytest.mark.parametrize("is_requested", [False, True])
+async def test_a_job_that_is_paused_after_a_claim_still_owes_only_a_requested_run(is_requested, autojump_clock):
+    async with running() as peers, trio.open_nursery() as nursery:
+        leader, nodes = await peers.leader(), []
+        follower = peers.without(leader)[0]
+
+        def declare(cluster):
+            @Schedule(cluster).every(days=1)
+            async def work():
+                nodes.append(id_of(cluster))
+
+        if is_requested:
+            declare(follower)
+            await trio.sleep(1)
+            nodes.clear()
+        async with leader.store.watch(JobKeys("work").running) as claims:
+            if is_requested:
+                nursery.start_soon(steer_job, leader.store, "work", "run")
+            else:
+                declare(follower)
+            await anext(claims)
+            await follower._lifecycle.finish_jobs()
+        await steer_job(leader.store, "work", "pause")
+        declare(leader)
+        await trio.sleep(5)
+
+        assert [id_of(leader)] * is_requested == nodes

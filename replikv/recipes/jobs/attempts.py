@@ -65,6 +65,8 @@ class Attempt:
         """The state that claims this run."""
         self.validity = Validity(lease, job)
         self.timed_out = False
+        self.was_requested = False
+        """Whether claiming the run cleared a manual request, the state's ``asked``."""
         self.graceful = False
         """Whether the run was aborted by a graceful shutdown or, for a permanent task, by a pause."""
         self.completed = False

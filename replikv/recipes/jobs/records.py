@@ -93,8 +93,8 @@ async def record_outcome(store: Store, attempt: Attempt, *, release: bool = True
         if is_last:
             state = dataclasses.replace(ended(state), attempt=attempt.state.attempt)
             state = job.with_retry(state, job_state.time_of_day())
-            if outcome == "not begun" and attempt.state.paused and not attempt.state.manual:
-                state = dataclasses.replace(state, asked=True)  # a paused job runs only on request, so renew that
+            if outcome == "not begun" and attempt.was_requested and not job.is_permanent:
+                state = dataclasses.replace(state, asked=True)  # without the request, a paused job would not run
         return state, history
 
     return await _update(store, job, change)

@@ -172,6 +172,7 @@ class JobRunner:
                 if job.planned(state, now) != state or (claimed := job.claimed(state, now)) is None:
                     return
                 attempt = Attempt(job, claimed, lease, self._process.node_id, now)
+                attempt.was_requested = state.asked
                 try:
                     await self._perform(attempt, unchanged, on_claimed)
                     is_recorded = True
@@ -193,7 +194,8 @@ class JobRunner:
             try:
                 await self._process.cluster.job_host.check_may_start()
             except trio.Cancelled:
-                attempt.graceful = True  # so that a permanent task restarts elsewhere without a backoff
+                # Unless the lease was lost, a permanent task restarts elsewhere without a backoff.
+                attempt.graceful = attempt.validity.lease.remaining_s > 0
                 raise
             await self._supervise(attempt, run)
             if self.job.is_permanent and attempt.outcome == "failed":
