@@ -286,3 +286,54 @@ async def test_a_job_that_is_paused_after_a_claim_still_owes_only_a_requested_ru
         await trio.sleep(5)
 
         assert [id_of(leader)] * is_requested == nodes
+
+
+class StallAfterClaim(trio.abc.Instrument):
+    """Stalls the process once, for longer than a run's lease, between the claim and the call of the job's function."""
+
+    def __init__(self, cluster, clock):
+        self.store, self.clock = cluster.store, clock
+
+    def after_task_step(self, task):
+        # A stall before the grant has been confirmed would only make the holder renew the lease.
+        if JobKeys("work").running in self.store and not self.store._replicator.lease_holders.ungranted:
+            self.clock.jump(6)
+            trio.lowlevel.remove_instrument(self)
+
+
+async def test_a_run_now_call_that_loses_its_lease_at_the_claim_does_not_run_a_paused_job_later(autojump_clock):
+    """The call takes the place of a pending retry, which is not a request that another process has to serve."""
+    async with Cluster("a") as cluster:
+        schedule, attempts = Schedule(cluster), []
+
+        @schedule.every(days=1, retries=1)
+        async def work(run):
+            attempts.append(run.attempt)
+            await steer_job(cluster.store, "work", "pause")
+            raise OSError("the printer is offline")
+
+        await trio.sleep(60)
+        trio.lowlevel.add_instrument(StallAfterClaim(cluster, autojump_clock))
+        with pytest.raises(replikv.LeaseExpiredError):
+            await schedule.run_now("work")
+        await trio.sleep(60)
+
+        assert [1] == attempts
+
+
+async def test_a_permanent_task_that_loses_its_lease_at_the_claim_keeps_its_backoff(autojump_clock):
+    async with Cluster("a") as cluster:
+        starts = []
+
+        @Schedule(cluster).forever()
+        async def work():
+            starts.append(trio.current_time())
+            raise OSError("the printer is offline")
+
+        await trio.sleep(25)  # the delays are 1, 2, 4, 8, 16 and 32 s, plus up to 25 %
+        assert 5 == len(starts)
+        trio.lowlevel.add_instrument(StallAfterClaim(cluster, autojump_clock))
+        await trio.sleep(75)
+
+        assert 6 == len(starts)
+        assert starts[5] - starts[4] >= 16 + 32
