@@ -2,10 +2,11 @@
 
 Revisions above the floor (the oldest retained revision) are consecutive. The empty map is at revision 0.
 
-*Memory.* Python's garbage collector tracks no per-key objects. The dicts that grow with the map contain only str, bytes
-and int, so the collector skips them (a million tuples would add 200 ms to each collection). No single object grows with
-the whole map either, because a dict with a million entries takes 100 ms to resize and just as long to free. Keys are
-therefore distributed over *shards* by hash.
+*Memory.* Python's garbage collector tracks no per-key objects (a million tuples would add 200 ms to each collection).
+The dicts that grow with the map contain only str, bytes and int, so the collector skips them up to Python 3.13. Later
+versions track every dict, and a full collection visits one reference per key. No single object grows with the whole map
+either, because a dict with a million entries takes 100 ms to resize and just as long to free. Keys are therefore
+distributed over *shards* by hash.
 
 *Floors.* The *logical* floor is raised by a command, so all replicas reject the same reads. Memory is freed later and
 incrementally, up to the *physical* floor, which never passes a pin. Command results never depend on the physical floor.

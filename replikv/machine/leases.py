@@ -19,7 +19,7 @@ Rules:
    because the application may have read its id, unless a new key lease needs its place in the quota.
 7. The lease clock and the recorded deadlines are only stored here, for the next leader (``lease_commands.py``).
 
-The tables are dicts of integers, which Python's garbage collector does not traverse.
+The tables are dicts of integers, so Python's garbage collector tracks no object per lease.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Records. A record is a key's value at one revision, packed into a single ``bytes`` object after a fixed header.
 
-Python's garbage collector does not track ``bytes``, or a dict of them, however large. The state digest is computed from
-these bytes, and snapshots of large maps store them as they are, so the layout is the same on every host and must never
-change.
+Python's garbage collector does not track ``bytes``. The state digest is computed from these bytes, and snapshots of
+large maps store them as they are, so the layout is the same on every host and must never change.
 
 A *tombstone* records that the key was deleted at its ``mod_revision``. Its ``lease`` is the lease that expired, or 0 if
 the key was deleted explicitly. It has no value, and its ``create_revision`` and ``version`` are 0.

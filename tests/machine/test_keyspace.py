@@ -514,6 +514,21 @@ def test_keys_and_history_add_few_gc_tracked_objects(build: Callable[[int], Keys
     assert [] == [thing for thing in things if gc.is_tracked(thing)]
 
 
+def test_a_full_collection_visits_at_most_one_reference_per_key() -> None:
+    """Up to Python 3.13, it does not even do that, because the shards are not tracked."""
+    keyspace = restored(grown(4000))
+    for _ in range(3):  # a tuple is untracked once it has survived a collection
+        gc.collect()
+
+    references, pending = 0, [keyspace._records, keyspace._live]
+    while pending:
+        if gc.is_tracked(thing := pending.pop()) and not isinstance(thing, type):
+            pending += (referents := gc.get_referents(thing))
+            references += len(referents)
+
+    assert references / len(keyspace) < (1.3 if sys.version_info >= (3, 14) else 0.15)
+
+
 @pytest.mark.skipif(sys.version_info >= (3, 14), reason="tracks every dict from the start")
 def test_records_are_not_tracked_by_the_garbage_collector() -> None:
     """Dicts with an entry per key stay untracked after puts, deletes, trims and restores."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,8 @@ from harness.processes import Group, check_pauses, running_processes
 PAUSE_MAX_S = 0.05
 SLOW_PAUSE_MAX_S = 0.5
 """For the short runs, which also pass on a machine that is ten times slower."""
+COLLECTION_PER_KEY_S = 0.2e-6 if sys.version_info >= (3, 14) else 0.0
+"""The most that a key may add to a full garbage collection, which traverses every dict on Python 3.14 and later."""
 
 
 async def collect_first_indexes(group: Group, leader: str, seen: set[int]) -> None:
@@ -66,7 +69,7 @@ async def test_many_keys_block_no_event_loop(tmp_path: Path, keys: int, pause_ma
             await process.call("measure_pauses")
         await group[leader].call("fill_at_once", keys=keys, clients=4, value_bytes=100)
         await group[away].call("snapshot")
-        own_s = {"fill": (await group[away].call("pauses"))["own_s"]}
+        pauses = {"fill": await group[away].call("pauses")}
         await group.kill(away)
 
         status = await group[leader].call("status")
@@ -91,7 +94,8 @@ async def test_many_keys_block_no_event_loop(tmp_path: Path, keys: int, pause_ma
         await trio.sleep(0.1)
         await group[leader].call("stop_load")
         for node_id, process in group.running.items():
-            own_s[node_id] = (await process.call("pauses"))["own_s"]
+            pauses[node_id] = await process.call("pauses")
         assert keys + 64 == await group[away].call("count")
-        assert max(own_s.values()) <= pause_max_s, own_s
+        assert max(pause["without_gc_s"] for pause in pauses.values()) <= pause_max_s, pauses
+        assert max(pause["own_s"] for pause in pauses.values()) <= pause_max_s + keys * COLLECTION_PER_KEY_S, pauses
         assert 1 == len(await group.digests("digest_sum"))

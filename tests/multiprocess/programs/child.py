@@ -39,14 +39,27 @@ class Pauses:
     def __init__(self) -> None:
         self.own_s = 0.0
         self.wall_s = 0.0
+        self.without_gc_s = 0.0
+        """Like ``own_s``, but without the time spent in the garbage collector."""
+        self._gc_s = self._gc_began = 0.0
+
+    def _time_collection(self, phase: str, info: dict[str, int]) -> None:
+        if phase == "start":
+            self._gc_began = time.thread_time()
+        else:
+            self._gc_s += time.thread_time() - self._gc_began
 
     async def measure(self) -> None:
+        if self._time_collection not in gc.callbacks:
+            gc.callbacks.append(self._time_collection)
         while True:
-            before, used = time.perf_counter(), time.process_time()
+            before, used, gc_s = time.perf_counter(), time.process_time(), self._gc_s
             await trio.sleep(BEAT_S)
             excess = time.perf_counter() - before - BEAT_S
+            own_s = min(excess, time.process_time() - used)
             self.wall_s = max(self.wall_s, excess)
-            self.own_s = max(self.own_s, min(excess, time.process_time() - used))
+            self.own_s = max(self.own_s, own_s)
+            self.without_gc_s = max(self.without_gc_s, own_s - (self._gc_s - gc_s))
 
 
 class Child:
@@ -209,7 +222,7 @@ class Child:
         self.nursery.start_soon(self.pauses.measure)
 
     async def do_pauses(self) -> dict[str, float]:
-        return {"own_s": self.pauses.own_s, "wall_s": self.pauses.wall_s}
+        return {"own_s": self.pauses.own_s, "wall_s": self.pauses.wall_s, "without_gc_s": self.pauses.without_gc_s}
 
 
 def resident_bytes() -> int:
