@@ -36,7 +36,9 @@ def delete_meta(directory: Path) -> None:
 
 
 def delete_snapshots(directory: Path) -> None:
-    shutil.rmtree(directory / "snapshots")
+    # On Windows, a deleted file stays in its directory while the peer's check has it open for os.stat().
+    while (directory / "snapshots").exists():
+        shutil.rmtree(directory / "snapshots", ignore_errors=True)
 
 
 def rename(directory: Path) -> None:
