@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 import trio
+from support.polling import wait_until
 
 from replikv import Cluster, MemoryNetwork, MemoryTransport, OutcomeUnknownError, StorageError, UnavailableError
 from replikv.peer import persister
@@ -36,9 +37,12 @@ def delete_meta(directory: Path) -> None:
 
 
 def delete_snapshots(directory: Path) -> None:
+    def deleted() -> bool:
+        shutil.rmtree(directory / "snapshots")
+        return True
+
     # On Windows, a deleted file stays in its directory while the peer's check has it open for os.stat().
-    while (directory / "snapshots").exists():
-        shutil.rmtree(directory / "snapshots", ignore_errors=True)
+    wait_until(deleted, retry_on=OSError)
 
 
 def rename(directory: Path) -> None:
