@@ -38,7 +38,7 @@ class Endpoint:
     metadata: dict[str, Any] = dataclasses.field(hash=False)
     """A copy of the metadata registered with the endpoint, such as a zone, version or weight."""
     registration: int
-    """The ID of the registration's lease, which is different for each registration."""
+    """The ID of the registration's lease, which is different for each registration, or 0 if the key has no lease."""
 
 
 class ServiceRegistry:
@@ -303,7 +303,8 @@ class Balancer:
 
     Create one balancer per service in each process. An endpoint that fails is avoided for ``retry_after_s`` seconds, as
     measured by trio's clock. If every endpoint has failed, the one that failed longest ago is picked. A new
-    registration at the same address counts as a new endpoint.
+    registration at the same address counts as a new endpoint, because it has a new lease. Deleting and rewriting a key
+    that has no lease does not clear its failure.
 
     Failures are tracked only within this process, because other processes may still be able to reach the endpoint.
     Endpoints are read from the local replica, and picked in order of address.

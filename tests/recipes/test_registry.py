@@ -10,7 +10,7 @@ import pytest
 import structlog.testing
 import trio
 import trio.testing
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from support.clusters import id_of, peer_of, running
 
@@ -539,6 +539,21 @@ async def test_a_new_registration_clears_the_failures_of_its_address(autojump_cl
         nursery.cancel_scope.cancel()
 
 
+async def test_rewriting_an_endpoint_without_a_lease_does_not_clear_its_failure(autojump_clock):
+    async with Cluster("a") as cluster:
+        await cluster.store.update({"services/payments/a": {}, "services/payments/b": {}})
+        balancer = registry_of(cluster).balancer("payments", retry_after_s=5.0)
+        failed = balancer.pick()
+        assert ("a", 0) == (failed.address, failed.registration)
+        balancer.report_failure(failed)
+        await cluster.store.delete("services/payments/a")
+        assert "b" == picked(balancer, 1)
+        await cluster.store.put("services/payments/a", {})
+        assert "bb" == picked(balancer, 2)
+        await trio.sleep(5.0)
+        assert "ab" == picked(balancer, 2)
+
+
 async def test_the_balancer_waits_until_an_endpoint_is_registered(autojump_clock: trio.abc.Clock) -> None:
     async with running() as peers, trio.open_nursery() as nursery:
         await peers.leader()
@@ -573,8 +588,13 @@ STEPS = st.one_of(
 @pytest.mark.portable
 @settings(max_examples=60)
 @given(steps=st.lists(STEPS, max_size=25))
+@example(steps=[("fail", "a"), ("list", frozenset("b")), ("list", frozenset("ab"))])
+@example(steps=[("fail", "a"), ("sleep", 1), ("fail", "b"), ("list", frozenset("b"))])
 def test_picks_are_fair_among_healthy_endpoints(steps: list[tuple[str, Any]]) -> None:
-    """Each is picked equally often. If all have failed, the one that failed longest ago is picked."""
+    """Each is picked equally often. If all have failed, the one that failed longest ago is picked.
+
+    These endpoints have no lease, so a failure still counts after its key has been deleted and written again.
+    """
     trio.run(pick_as_the_model, steps, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
@@ -591,8 +611,7 @@ async def pick_as_the_model(steps: list[tuple[str, Any]]) -> None:
                     await cluster.store.update({f"services/payments/{name}": {} for name in wanted - listed})
                     listed = wanted
                     if listed:
-                        balancer.pick()  # so it has read the present list
-                    failed = {name: at for name, at in failed.items() if name in listed} if listed else failed
+                        assert balancer.pick().address in listed
                 case ("fail", name) if name in listed:
                     balancer.report_failure(Endpoint("payments", name, {}, 0))
                     failed[name] = trio.current_time()
@@ -600,7 +619,7 @@ async def pick_as_the_model(steps: list[tuple[str, Any]]) -> None:
                     await trio.sleep(seconds)
                 case ("pick", rounds) if listed:
                     fit = {name for name in listed if trio.current_time() >= failed.get(name, -9.0) + 5.0}
-                    last = fit or {min(sorted(failed), key=failed.__getitem__)}
+                    last = fit or {min(sorted(listed), key=failed.__getitem__)}
                     picks = sorted(picked(balancer, rounds * len(last)))
                     assert sorted(list(last) * rounds) == picks
 

@@ -271,7 +271,8 @@ class Balancer(RecipeWrapper[recipes.Balancer]):
 
     Create one balancer per service in each process. An endpoint that fails is avoided for ``retry_after_s`` seconds. If
     every endpoint has failed, the one that failed longest ago is picked. A new registration at the same address counts
-    as a new endpoint.
+    as a new endpoint, because it has a new lease. Deleting and rewriting a key that has no lease does not clear its
+    failure.
 
     Failures are tracked only within this process, because other processes may still be able to reach the endpoint.
     Endpoints are read from the local replica, and picked in order of address.
