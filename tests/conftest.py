@@ -63,7 +63,10 @@ settings.load_profile("replikv")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Give each xdist worker its own ports."""
+    """Give each xdist worker its own ports, and let ``--hypothesis-seed`` choose other examples."""
+    if config.getoption("--hypothesis-seed") is not None:
+        settings.register_profile("seeded", settings.get_profile("replikv"), derandomize=False, database=None)
+        settings.load_profile("seeded")
     if worker := getattr(config, "workerinput", None):
         index = int(worker["workerid"].removeprefix("gw")) % worker["workercount"]  # replacements get higher numbers
         ports.CANDIDATES = port_block(index, worker["workercount"]) or ports.CANDIDATES
