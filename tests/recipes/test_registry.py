@@ -539,19 +539,54 @@ async def test_a_new_registration_clears_the_failures_of_its_address(autojump_cl
         nursery.cancel_scope.cancel()
 
 
-async def test_rewriting_an_endpoint_without_a_lease_does_not_clear_its_failure(autojump_clock):
+async def test_an_endpoint_without_a_lease_is_new_after_it_was_missing_during_a_pick(autojump_clock):
     async with Cluster("a") as cluster:
         await cluster.store.update({"services/payments/a": {}, "services/payments/b": {}})
-        balancer = registry_of(cluster).balancer("payments", retry_after_s=5.0)
+        balancer = registry_of(cluster).balancer("payments")
         failed = balancer.pick()
         assert ("a", 0) == (failed.address, failed.registration)
         balancer.report_failure(failed)
+        await cluster.store.put("services/payments/a", {})
+        assert "bb" == picked(balancer, 2)
         await cluster.store.delete("services/payments/a")
         assert "b" == picked(balancer, 1)
         await cluster.store.put("services/payments/a", {})
-        assert "bb" == picked(balancer, 2)
-        await trio.sleep(5.0)
         assert "ab" == picked(balancer, 2)
+
+
+async def test_a_write_with_a_ttl_counts_as_a_new_endpoint(autojump_clock):
+    async with Cluster("a") as cluster:
+        await cluster.store.put("services/payments/a", {}, ttl_s=60)
+        await cluster.store.put("services/payments/b", {})
+        balancer = registry_of(cluster).balancer("payments")
+        balancer.report_failure(balancer.pick())
+        assert "bb" == picked(balancer, 2)
+        await cluster.store.put("services/payments/a", {}, ttl_s=60)
+        assert "ab" == picked(balancer, 2)
+
+
+async def test_a_registration_keeps_its_failure_while_it_is_drained(autojump_clock):
+    async with Cluster("a") as cluster:
+        registry = registry_of(cluster)
+        balancer = registry.balancer("payments", retry_after_s=60.0)
+        async with registry.register("payments", "a"), registry.register("payments", "b"):
+            balancer.report_failure(balancer.pick())
+            await registry.drain("payments", "a")
+            assert "b" == picked(balancer, 1)
+            await registry.resume("payments", "a")
+            await until_listed(cluster, "a", "b")
+            assert "bb" == picked(balancer, 2)
+
+
+async def test_an_endpoint_that_a_subclass_adds_keeps_its_failure(autojump_clock):
+    class WithStaticEndpoints(ServiceRegistry):
+        def resolve(self, service):
+            return [Endpoint(service, address, {}, 0) for address in "ab"]
+
+    async with Cluster("a") as cluster:
+        balancer = WithStaticEndpoints(cluster.store).balancer("payments")
+        balancer.report_failure(balancer.pick())
+        assert "bbb" == picked(balancer, 3)
 
 
 async def test_the_balancer_waits_until_an_endpoint_is_registered(autojump_clock: trio.abc.Clock) -> None:
@@ -589,12 +624,10 @@ STEPS = st.one_of(
 @settings(max_examples=60)
 @given(steps=st.lists(STEPS, max_size=25))
 @example(steps=[("fail", "a"), ("list", frozenset("b")), ("list", frozenset("ab"))])
-@example(steps=[("fail", "a"), ("sleep", 1), ("fail", "b"), ("list", frozenset("b"))])
+@example(steps=[("fail", "c"), ("fail", "b"), ("sleep", 1), ("fail", "a")])
+@example(steps=[("fail", "a"), ("sleep", 5)])
 def test_picks_are_fair_among_healthy_endpoints(steps: list[tuple[str, Any]]) -> None:
-    """Each is picked equally often. If all have failed, the one that failed longest ago is picked.
-
-    These endpoints have no lease, so a failure still counts after its key has been deleted and written again.
-    """
+    """Each is picked equally often. If all have failed, the one that failed longest ago is picked."""
     trio.run(pick_as_the_model, steps, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
@@ -612,6 +645,7 @@ async def pick_as_the_model(steps: list[tuple[str, Any]]) -> None:
                     listed = wanted
                     if listed:
                         assert balancer.pick().address in listed
+                        failed = {name: at for name, at in failed.items() if name in listed}
                 case ("fail", name) if name in listed:
                     balancer.report_failure(Endpoint("payments", name, {}, 0))
                     failed[name] = trio.current_time()

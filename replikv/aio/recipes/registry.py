@@ -252,9 +252,11 @@ class Balancer(RecipeWrapper[recipes.Balancer]):
     """A round-robin load balancer for a service's endpoints, as returned by :meth:`ServiceRegistry.balancer`.
 
     Create one balancer per service in each process. An endpoint that fails is avoided for ``retry_after_s`` seconds. If
-    every endpoint has failed, the one that failed longest ago is picked. A new registration at the same address counts
-    as a new endpoint, because it has a new lease. Deleting and rewriting a key that has no lease does not clear its
-    failure.
+    every endpoint has failed, the one that failed longest ago is picked.
+
+    A failure is remembered for an address and its lease, so a new registration at the same address counts as a new
+    endpoint, and so does each write with ``ttl_s``. The failure of an endpoint without a lease is forgotten when
+    another endpoint is picked while its key is missing.
 
     Failures are tracked only within this process, because other processes may still be able to reach the endpoint.
     Endpoints are read from the local replica, and picked in order of address.
