@@ -306,7 +306,7 @@ class Balancer:
 
     A failure is remembered for an address and its lease, so a new registration at the same address counts as a new
     endpoint, and so does each write with ``ttl_s``. The failure of an endpoint without a lease is forgotten when
-    another endpoint is picked while its key is missing.
+    another endpoint is picked while its key is missing, unless the registry overrides :meth:`ServiceRegistry.resolve`.
 
     Failures are tracked only within this process, because other processes may still be able to reach the endpoint.
     Endpoints are read from the local replica, and picked in order of address.
@@ -341,10 +341,7 @@ class Balancer:
 
         Takes O(log n) time, plus a constant for each endpoint that has failed recently or that ``where`` rejects.
         """
-        # A subclass of the registry may choose the endpoints.
-        is_plain = getattr(self._registry.resolve, "__func__", None) is ServiceRegistry.resolve
-        resolved = None if is_plain else self._registry.resolve(self._service)
-        endpoints = self._in_turn(resolved)
+        endpoints = self._in_turn()
         first = next(endpoints, None)
         if first is None:
             which = "" if self._where is None else " that pass the filter"
@@ -357,7 +354,7 @@ class Balancer:
         failed = rotation.failed = {
             name: at
             for name, at in list(rotation.failed.items())
-            if now < at + self._retry_after_s and not self._was_removed(*name, resolved)
+            if now < at + self._retry_after_s and not self._was_removed(*name)
         }
         avoided = []
         for chosen in itertools.chain([first], endpoints):
@@ -369,18 +366,22 @@ class Balancer:
         rotation.start = chosen.address + "\0"
         return chosen
 
-    def _was_removed(self, address: str, registration: int, resolved: list[Endpoint] | None) -> bool:
-        """Return whether an endpoint without a lease is gone. Nothing else tells it from the next at its address."""
-        if registration or self._prefix + address in self._store:
-            return False
-        return all(endpoint.address != address for endpoint in resolved or ())
+    def _has_plain_registry(self) -> bool:
+        """Return whether the endpoints are the service's keys. A subclass of the registry may choose others."""
+        return getattr(self._registry.resolve, "__func__", None) is ServiceRegistry.resolve
 
-    def _in_turn(self, resolved: list[Endpoint] | None) -> Iterator[Endpoint]:
+    def _was_removed(self, address: str, registration: int) -> bool:
+        """Return whether an endpoint without a lease is gone. Nothing else tells it from the next at its address."""
+        return not registration and self._has_plain_registry() and self._prefix + address not in self._store
+
+    def _in_turn(self) -> Iterator[Endpoint]:
         """Yield the endpoints that ``where`` accepts: those after the last pick, and then all of them."""
         registry, service, prefix, where = self._registry, self._service, self._prefix, self._where
+        is_plain = self._has_plain_registry()
+        resolved = [] if is_plain else registry.resolve(service)
 
         def eligible(start: str) -> Iterator[Endpoint]:
-            for endpoint in registry._endpoints(service, prefix, prefix + start) if resolved is None else resolved:
+            for endpoint in registry._endpoints(service, prefix, prefix + start) if is_plain else resolved:
                 if endpoint.address >= start and (where is None or where(endpoint)):
                     yield endpoint
 
@@ -388,7 +389,7 @@ class Balancer:
         if (start := self._rotation().start) is None:
             if not self._random_start:
                 start = "\0"
-            elif resolved is None and where is None:
+            elif is_plain and where is None:
                 start = choose_key(self._store, prefix, secrets.randbelow).removeprefix(prefix)
             else:
                 start = secrets.choice([endpoint.address for endpoint in eligible("")] or [""])

@@ -578,15 +578,24 @@ async def test_a_registration_keeps_its_failure_while_it_is_drained(autojump_clo
             assert "bb" == picked(balancer, 2)
 
 
-async def test_an_endpoint_that_a_subclass_adds_keeps_its_failure(autojump_clock):
+async def test_an_endpoint_that_a_subclass_adds_keeps_its_failure_even_while_it_is_left_out(autojump_clock):
+    chosen = "ab"
+
     class WithStaticEndpoints(ServiceRegistry):
         def resolve(self, service):
-            return [Endpoint(service, address, {}, 0) for address in "ab"]
+            return [Endpoint(service, address, {}, 0) for address in chosen]
 
     async with Cluster("a") as cluster:
         balancer = WithStaticEndpoints(cluster.store).balancer("payments")
         balancer.report_failure(balancer.pick())
-        assert "bbb" == picked(balancer, 3)
+        chosen = "b"
+        assert "b" == picked(balancer, 1)
+        chosen = "ab"
+        assert "bb" == picked(balancer, 2)
+        chosen = ""
+        await cluster.store.put("services/payments/c", {})
+        with pytest.raises(NoEndpointError):
+            balancer.pick()
 
 
 async def test_the_balancer_waits_until_an_endpoint_is_registered(autojump_clock: trio.abc.Clock) -> None:
