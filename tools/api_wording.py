@@ -79,7 +79,10 @@ _BRIDGED_PASSAGES: Final = {
             " the cluster."
         ),
     },
-    "Balancer": {", as measured by trio's clock": ""},
+    "Balancer": {
+        ", as measured by trio's clock": "",
+        ", unless the registry overrides :meth:`ServiceRegistry.resolve`": "",
+    },
 }
 """Replacements that apply to both the asyncio and the threads API."""
 

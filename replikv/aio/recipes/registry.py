@@ -256,7 +256,7 @@ class Balancer(RecipeWrapper[recipes.Balancer]):
 
     A failure is remembered for an address and its lease, so a new registration at the same address counts as a new
     endpoint, and so does each write with ``ttl_s``. The failure of an endpoint without a lease is forgotten when
-    another endpoint is picked while its key is missing, unless the registry overrides :meth:`ServiceRegistry.resolve`.
+    another endpoint is picked while its key is missing.
 
     Failures are tracked only within this process, because other processes may still be able to reach the endpoint.
     Endpoints are read from the local replica, and picked in order of address.
