@@ -272,8 +272,7 @@ def main():
     trio.run(write_jobs, "jobs.backup")
     trio.run(write_standby, "standby.backup")
     write_rate_limits("limits.backup")
-    if hasattr(ServiceRegistry, "drain"):  # since 0.7.0
-        trio.run(write_drains, "drains.backup")
+    trio.run(write_drains, "drains.backup")
     write_lease_notes(Path("killed-worker"))
     Path("export-with-ttl.jsonl").write_text("".join(export_map("one-off.backup", with_ttl=True)), "utf-8")
     Path("export.jsonl").write_text("".join(export_map("one-off.backup")), "utf-8")
