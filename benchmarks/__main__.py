@@ -3,8 +3,6 @@
 If no benchmark is named, all benchmarks marked with * are run.
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import functools

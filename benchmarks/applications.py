@@ -1,7 +1,5 @@
 """Child processes for ``embedded.py``: threaded applications that embed a peer or run next to an etcd member."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import http.client

@@ -3,8 +3,6 @@
 Each child runs the commands that its parent sends over a pipe, and exits when the pipe is closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import importlib.util
@@ -210,7 +208,7 @@ async def _answer(pipe: Pipe, commands: Commands, receive: Callable[[], Awaitabl
     while True:
         try:
             command, arguments = await receive()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             return
         result = await commands[command](*arguments)
         try:

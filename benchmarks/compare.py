@@ -4,8 +4,6 @@ All systems keep running throughout, but only one is under load at a time. Their
 that background load on the host affects them equally. The ratios are therefore more reliable than the absolute numbers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import itertools

@@ -3,8 +3,6 @@
 All processes run on this host. Each simulated host has its own name, data directory and range of loopback ports.
 """
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import time

@@ -3,8 +3,6 @@
 It uses only replikv's public API, so that it also runs with an earlier release.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

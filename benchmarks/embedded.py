@@ -1,7 +1,5 @@
 """Measure how an embedded peer affects its application during failover, under CPU load and when idle."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

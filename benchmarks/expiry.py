@@ -1,7 +1,5 @@
 """Measure the rate of writes with a TTL that a service sustains, including the expiry of their keys."""
 
-from __future__ import annotations
-
 import statistics
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The worker process for ``expiry.py``."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

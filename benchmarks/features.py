@@ -1,7 +1,5 @@
 """Measure the CPU time that each replikv feature adds to a put."""
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import inspect
@@ -220,7 +218,7 @@ def _apply(edit: Edit) -> None:
         line = source[found[0]]
         source[found[0]] = line[: len(line) - len(line.lstrip())] + replacement
     names: dict[str, Any] = {}
-    exec("\n".join(["from __future__ import annotations", *source]), function.__globals__, names)
+    exec("\n".join(source), function.__globals__, names)
     setattr(edit.owner, edit.method, names[edit.method])
 
 

@@ -1,7 +1,5 @@
 """Measure the overhead of a shared secret and TLS by sending frames over loopback between two in-process transports."""
 
-from __future__ import annotations
-
 import logging
 import shutil
 import ssl

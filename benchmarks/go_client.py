@@ -4,8 +4,6 @@ Measurements alternate between the two systems and take about a minute in total.
 etcd-server, golang-go and golang-etcd-server-dev.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

@@ -4,8 +4,6 @@ Each curve describes the expected growth in words and includes values extrapolat
 where a cost grows faster than it should.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import random

@@ -3,8 +3,6 @@
 It exits with status 1 if puts are far slower than in the bare pipeline, the minimal baseline in ``pipeline.py``.
 """
 
-from __future__ import annotations
-
 import itertools
 import sys
 from collections.abc import Callable

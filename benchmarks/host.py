@@ -1,7 +1,5 @@
 """Describe the host that a benchmark runs on, since results are meaningless without that context."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import platform

@@ -1,7 +1,5 @@
 """Generate and measure load in one process for a fixed time window, using trio tasks, asyncio tasks or threads."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import itertools

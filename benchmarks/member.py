@@ -1,7 +1,5 @@
 """Configuration for the three members of a system under test."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterable, Mapping
 from pathlib import Path

@@ -3,8 +3,6 @@
 Run with ``python -m benchmarks.memory``, which takes about two minutes.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import sys

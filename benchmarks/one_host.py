@@ -1,7 +1,5 @@
 """Measure the README's default setup, four asyncio workers on one host, compared with using Redis."""
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import dataclasses

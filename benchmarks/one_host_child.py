@@ -1,7 +1,5 @@
 """The worker process for ``one_host.py``, which runs the same operations on replikv and on Redis."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The command-line options and the cleanup that ``python -m benchmarks`` and ``python -m benchmarks.memory`` share."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import signal

@@ -3,8 +3,6 @@
 Servers run in separate processes, with the child acting as the client.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -1,7 +1,5 @@
 """Child processes that run a replikv peer through the trio, asyncio or threads API."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections.abc import Awaitable, Callable

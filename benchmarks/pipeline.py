@@ -12,8 +12,6 @@ A put issued on a follower needs two more messages: the follower forwards the co
 notifies the follower once the batch is on two disks.
 """
 
-from __future__ import annotations
-
 import os
 import queue
 import socket

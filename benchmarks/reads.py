@@ -1,7 +1,5 @@
 """Compare reads from the local replica with ``__getitem__`` on a thin dict wrapper, measured in the same run."""
 
-from __future__ import annotations
-
 import timeit
 from collections.abc import Mapping
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Measure a peer's restart time as a function of the length of the log it has to replay."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Benchmark results, organized into sections that contain a table, curves or both."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import textwrap

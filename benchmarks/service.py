@@ -1,7 +1,5 @@
 """Measure what the workers of an asyncio service see in the README's deployment, compared with using etcd."""
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """The worker process for ``service.py``, which runs the same operations on replikv and on its host's etcd server."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import struct

@@ -4,8 +4,6 @@ The fault injection (chaos) runs check every invariant. CPU time is more meaning
 the simulator normally runs seeds in parallel on all CPUs.
 """
 
-from __future__ import annotations
-
 import collections
 import gc
 import time

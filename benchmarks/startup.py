@@ -1,7 +1,5 @@
 """Measure how long imports, workers and snapshots take, and how that grows with the number of keys."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import statistics

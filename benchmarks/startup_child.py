@@ -3,8 +3,6 @@
 They use only replikv's public API, so that they also run with an earlier release.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -1,7 +1,5 @@
 """Measure how many writes a second one host sustains when all of its workers write at once, compared with Redis."""
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import math

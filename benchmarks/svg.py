@@ -1,7 +1,5 @@
 """Draw bar charts and curves as an SVG image for the docs, legible in light and dark mode with any system font."""
 
-from __future__ import annotations
-
 import math
 import textwrap
 from collections.abc import Callable, Iterator, Sequence

@@ -3,8 +3,6 @@
 Run with ``python -m benchmarks.switching``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import statistics
 import time

@@ -1,7 +1,5 @@
 """The systems that can be compared: replikv, the bare pipeline, and others if they are installed."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -6,8 +6,6 @@ settings make the peers take snapshots and start new log segments during the run
 snapshot and one full garbage collection.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import os

@@ -1,7 +1,5 @@
 """Measure how the cost of a put grows with the number of worker processes, each of which receives every write."""
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections.abc import Sequence

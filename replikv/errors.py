@@ -36,8 +36,6 @@
 WouldBlock and ClosedResourceError are trio's classes, which every API exports. They are not part of this hierarchy.
 """
 
-from __future__ import annotations
-
 from typing import TypeVar
 
 __all__ = [

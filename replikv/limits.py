@@ -3,8 +3,6 @@
 Importing this module registers the URI ``replikv://``.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import math

@@ -3,8 +3,6 @@
 Whatever stores, shows or logs the text of an application's exception passes it through :func:`error_text`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

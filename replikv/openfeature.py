@@ -1,8 +1,6 @@
 """An OpenFeature provider that reads feature flags from the map. It requires the ``openfeature`` extra."""
 # ruff: noqa: ARG002 - the SDK names the arguments
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

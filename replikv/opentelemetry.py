@@ -7,8 +7,6 @@ job creates are nested inside its span. The span ends when the job's function do
 nothing is exported until the function returns.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect

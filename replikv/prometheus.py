@@ -1,7 +1,5 @@
 """Exports a peer's metrics through prometheus_client. Install it with ``pip install replikv[prometheus]``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import accumulate
 from typing import Final, NamedTuple, Protocol

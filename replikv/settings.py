@@ -4,8 +4,6 @@ Settings are local to a peer, so they never affect how a command is applied. Lim
 carried in commands that the leader proposes (``machine/commands.py``, ``machine/cluster_settings.py``).
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Settings and fixtures for the whole suite. CONTRIBUTING.md describes its tiers."""
 
-from __future__ import annotations
-
 import gc
 import os
 import random

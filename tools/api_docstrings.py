@@ -11,8 +11,6 @@ A docstring goes through these steps:
 Every mismatch raises DocstringError, so an edit to a trio docstring cannot silently make a generated one wrong.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 import textwrap

@@ -4,8 +4,6 @@ Prefer wording a trio docstring so that it is true for every API. Add a replacem
 differently. api_docstrings.py matches the replacements against text in which each paragraph is a single line.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from collections.abc import Mapping

@@ -7,8 +7,6 @@ Tests with the ``completeness`` marker are left out, because any addition fails 
 two packages detects the removals that those tests would have found.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os
@@ -46,7 +44,7 @@ def check_out(release: str, tree: Path) -> None:
     try:
         subprocess.run(["git", "clone", "--quiet", "--shared", "--no-checkout", ROOT, tree], check=True)
         subprocess.run(["git", "-C", tree, "switch", "--quiet", "--detach", release], check=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         sys.exit(f"cannot check out release {release}; this needs Git and the full history (git fetch --unshallow)")
 
 

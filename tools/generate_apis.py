@@ -8,8 +8,6 @@ that differs between asyncio and threads lives in the hand-written base classes.
 api_docstrings.py.
 """
 
-from __future__ import annotations
-
 import ast
 import dataclasses
 import functools
@@ -225,7 +223,6 @@ class Writer:
             WARNING,
             f'"""{DOCSTRINGS[self.module]}, for programs that use {self.api.runs_on}."""',
             '# mypy: disable-error-code="override"' if "(Map[" in classes else "",
-            "from __future__ import annotations",
             *imports,
             "import replikv" if "replikv." in classes else "",
             "from replikv import etcd" if " etcd." in classes or "(etcd." in classes or "[etcd." in classes else "",

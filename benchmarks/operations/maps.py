@@ -3,8 +3,6 @@
 # Steps return awaitables, and each is measured before the loop that yields it continues.
 # ruff: noqa: ASYNC105, B023
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import json

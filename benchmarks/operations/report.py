@@ -1,7 +1,5 @@
 """Compares the cost of each case at two sizes, and flags those that grow faster than their work."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterator, Sequence
 from typing import Final

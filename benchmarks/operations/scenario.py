@@ -1,7 +1,5 @@
 """Runs a scenario at one size, with in-memory peers in virtual time, and measures what its cases cost."""
 
-from __future__ import annotations
-
 import cProfile
 import dataclasses
 import inspect

@@ -37,7 +37,7 @@ async def write_reports(cluster: Cluster, lock_type: type[SimpleLock | Lock], re
         try:
             async with lock_type(cluster.store, "report", ttl_s=5):
                 await report.write(cluster)
-        except (LeaseExpiredError, OutcomeUnknownError, UnavailableError):
+        except LeaseExpiredError, OutcomeUnknownError, UnavailableError:
             await trio.sleep(1)  # the lock was lost or the cluster is unreachable, so retry
 
 

@@ -1,7 +1,5 @@
 """A counter shared by all processes of a multiprocessing pool, with any start method. Run ``python pool.py``."""
 
-from __future__ import annotations
-
 import multiprocessing
 import sys
 

@@ -1,7 +1,5 @@
 """Base classes for the generated asyncio wrappers, each of which wraps a trio object that lives in the peer loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math
@@ -210,7 +208,7 @@ class LeaseBase(Wrapper[replikv.Lease]):
             remaining_s = self._caller.peer_loop.call_sync(
                 lambda: self._wrapped.cleanup().deadline - trio.current_time(), 0.0
             )
-        except (UnavailableError, OutcomeUnknownError):  # the peer loop is stalled
+        except UnavailableError, OutcomeUnknownError:  # the peer loop is stalled
             remaining_s = self._caller.settings.shutdown_timeout_s
         cancellation = Cancellation()
         timer = asyncio.get_running_loop().call_later(remaining_s, cancellation.cancel)

@@ -1,7 +1,5 @@
 """Connects asyncio tasks to the peer loop: calls, ``async with`` blocks and callbacks."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

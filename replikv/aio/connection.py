@@ -1,7 +1,5 @@
 """The context manager that ``Cluster.connect`` returns in an asyncio program."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from types import TracebackType

@@ -1,7 +1,5 @@
 """Starting and stopping a cluster in an asyncio program."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

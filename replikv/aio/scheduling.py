@@ -1,7 +1,5 @@
 """Runs scheduled jobs in an asyncio program."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from typing import TYPE_CHECKING, Any

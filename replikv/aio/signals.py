@@ -1,7 +1,5 @@
 """Graceful shutdown of an asyncio program on a signal."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator

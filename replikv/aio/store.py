@@ -2,8 +2,6 @@
 # Change the trio class it wraps (or tools/api_wording.py), then run: python tools/generate_apis.py
 """The replicated map, for programs that use asyncio."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager
 from functools import partial

@@ -1,7 +1,5 @@
 """Watches for the asyncio API."""
 
-from __future__ import annotations
-
 import contextlib
 from types import TracebackType
 from typing import Self, TypeVar

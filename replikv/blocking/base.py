@@ -1,7 +1,5 @@
 """Base classes for the generated blocking wrappers, each of which wraps a trio object that lives in the peer loop."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import threading
@@ -188,7 +186,7 @@ class SharedBlock(Wrapper[WrappedT], Generic[WrappedT, T]):
         try:
             block = self._blocks.find(threading.current_thread())
             return self._exit_unentered() if block is None else block.__exit__(kind, error, traceback)
-        except (ReplikvError, RuntimeError):
+        except ReplikvError, RuntimeError:
             raise
         except BaseException:  # a signal handler may have raised at any point above
             if block := block or self._blocks.find(threading.current_thread()):

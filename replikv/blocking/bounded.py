@@ -4,8 +4,6 @@ This is only for ``replikv.limits``, which slowapi calls synchronously from its 
 the calling thread enforces the limit, and never waits for a cancellation to finish.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import threading

@@ -1,7 +1,5 @@
 """Connects application threads to the peer loop: calls, ``with`` blocks and callbacks."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import math

@@ -1,7 +1,5 @@
 """Restarts clusters in forked child processes, so that each child becomes a worker."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

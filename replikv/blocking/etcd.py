@@ -2,8 +2,6 @@
 # Change the trio class it wraps (or tools/api_wording.py), then run: python tools/generate_apis.py
 """The etcd gateway, for programs that use threads."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Mapping, Sequence
 from typing import Any

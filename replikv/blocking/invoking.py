@@ -1,7 +1,5 @@
 """Runs ``on_change`` callbacks in a threaded program."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

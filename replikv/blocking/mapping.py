@@ -1,7 +1,5 @@
 """The ``MutableMapping`` interface of the replicated map."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, MutableMapping
 from typing import Any, Generic, TypeVar, cast

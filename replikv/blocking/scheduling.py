@@ -1,7 +1,5 @@
 """Runs scheduled jobs in a threaded program."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import inspect

@@ -1,7 +1,5 @@
 """Graceful shutdown of a threaded program on a signal."""
 
-from __future__ import annotations
-
 import contextlib
 import weakref
 from collections.abc import Callable, Iterator

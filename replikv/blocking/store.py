@@ -3,8 +3,6 @@
 """The replicated map, for programs that use threads."""
 
 # mypy: disable-error-code="override"
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from functools import partial

@@ -1,7 +1,5 @@
 """Lets a program exit even while some of its threads are waiting indefinitely for a change or a ``lost`` event."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import threading

@@ -1,7 +1,5 @@
 """Watches for the blocking API."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from types import TracebackType

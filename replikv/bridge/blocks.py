@@ -1,7 +1,5 @@
 """Runs a trio context manager on behalf of a ``with`` body that executes in an asyncio task or in a thread."""
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 import enum

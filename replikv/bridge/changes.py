@@ -1,7 +1,5 @@
 """Passes a watch's changes from the peer loop to the application in batches."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import deque
 from collections.abc import Awaitable, Callable

@@ -6,8 +6,6 @@ different block in between. However, a ``with`` statement calls both methods fro
 calls both from methods of the same object.
 """
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import os

@@ -10,8 +10,6 @@ Callers never rely on this loop to enforce a timeout. If a caller's timeout expi
 caller abandons its call. A write that has begun continues when the loop resumes, so that its outcome can be reported.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -3,8 +3,6 @@
 It avoids running the call in a trio task, which would cost as much as the put itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, cast
 

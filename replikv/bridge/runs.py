@@ -1,7 +1,5 @@
 """Runs a cluster's lifecycle in the peer loop, on behalf of the asyncio and threads APIs."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 from collections.abc import AsyncGenerator, Callable, Iterator

@@ -3,8 +3,6 @@
 The server may start after the cluster, as in a script that ends with ``app.run()``, so the process is polled.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import trio

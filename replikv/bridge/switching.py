@@ -16,8 +16,6 @@ The application's own interval is never lengthened, and is restored afterwards a
 late, a thread that reads the map or checks ``lost`` also pauses for 2 ms, at most once every 30 ms.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import sys

@@ -1,7 +1,5 @@
 """The part of a watch that the asyncio and blocking APIs share."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 from functools import partial
@@ -59,7 +57,7 @@ class BaseWatch(BaseWrapper[CallerT, Watch[C_co]], Generic[CallerT, C_co]):
             return cast("C_co", change)
         try:
             return cast("C_co", narrowed(self._wrapped, change))
-        except (KeyboardInterrupt, SystemExit):  # a signal that interrupts a slow validator must not lose the change
+        except KeyboardInterrupt, SystemExit:  # a signal that interrupts a slow validator must not lose the change
             self._changes.items.appendleft(change)
             raise
 

@@ -1,7 +1,5 @@
 """Base classes shared by the asyncio and blocking wrappers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from time import monotonic
 from typing import Generic, ParamSpec, TypeVar

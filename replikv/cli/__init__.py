@@ -17,8 +17,6 @@ The client commands, which talk to a running peer, are in ``cli/client/``. They 
 additional exit codes. Because they are run in loops and from cron, they keep their imports to a minimum.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

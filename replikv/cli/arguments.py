@@ -4,8 +4,6 @@ They are read like the ``REPLIKV_`` environment variables, because neither a con
 through the shell's expansions. Errors never repeat a password.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import sys

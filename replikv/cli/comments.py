@@ -1,7 +1,5 @@
 """The ``--comment`` option, which says why a bound setting is being changed."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection
 

@@ -1,7 +1,5 @@
 """Output handling shared by all commands, for terminals, files and pipes."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

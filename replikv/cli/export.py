@@ -1,7 +1,5 @@
 """The ``replikv export`` command, which writes the map as JSON Lines."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

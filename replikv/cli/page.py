@@ -1,7 +1,5 @@
 """The ``replikv page`` command, which serves a running peer's dashboard to browsers on this host."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import os

@@ -1,7 +1,5 @@
 """The argument parser for the commands outside ``cli/client/``, each of which has its own module."""
 
-from __future__ import annotations
-
 import argparse
 import functools
 import sys

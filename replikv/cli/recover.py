@@ -1,7 +1,5 @@
 """The ``replikv recover`` command, which shows what may be lost and then builds a new cluster from one survivor."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import textwrap
@@ -87,7 +85,7 @@ def parse_members(args: Iterable[str]) -> dict[str, str | None]:
 def _confirmed() -> bool:
     try:
         return input("Type yes to continue: ").strip().lower() == "yes"
-    except (EOFError, KeyboardInterrupt):
+    except EOFError, KeyboardInterrupt:
         print()
         return False
 

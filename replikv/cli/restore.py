@@ -1,7 +1,5 @@
 """The ``replikv restore`` command, which creates a new cluster from a backup."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from pathlib import Path

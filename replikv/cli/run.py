@@ -1,7 +1,5 @@
 """The ``replikv run`` command, which runs a standalone peer and can serve etcd clients."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import dataclasses

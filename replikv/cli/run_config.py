@@ -1,7 +1,5 @@
 """The TOML file of ``replikv run --config``. It holds passwords, so errors name an entry but never quote its value."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -27,7 +25,7 @@ def _text(value: object) -> str:
 def _seconds(value: object) -> float:
     try:
         return float(_text(value))
-    except (_WrongTypeError, ValueError):
+    except _WrongTypeError, ValueError:
         raise _WrongTypeError("a number of seconds") from None
 
 

@@ -1,7 +1,5 @@
 """The ``--members`` option of ``replikv run``."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import sys

@@ -1,7 +1,5 @@
 """The names of the client commands, and suggestions for unknown commands and options."""
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Collection, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """The ``replikv verify`` command, which checks a data directory and explains any corruption."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

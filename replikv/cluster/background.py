@@ -1,7 +1,5 @@
 """Background tasks that run whenever the cluster does, registered with ``Cluster.accompany``."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable
 

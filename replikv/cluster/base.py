@@ -1,7 +1,5 @@
 """Starting and stopping a cluster in a trio program."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncGenerator
 from types import TracebackType

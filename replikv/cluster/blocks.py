@@ -1,7 +1,5 @@
 """Runs a peer for the duration of an ``async with`` block, and decides which exception the block raises."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Awaitable, Callable
@@ -73,7 +71,7 @@ class RunningBlock:
         self._stop()
         try:
             swallowed = await self._close_nursery(kind, error, traceback)
-        except (trio.Cancelled, BaseExceptionGroup):  # cancelled from outside; a real error takes precedence
+        except trio.Cancelled, BaseExceptionGroup:  # cancelled from outside; a real error takes precedence
             if self._failure is None and (error is None or is_cancellation(error)):
                 raise
             swallowed = False

@@ -1,7 +1,5 @@
 """Tracks the changes that an ``on_change`` callback has failed to apply, and when to retry them."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import os

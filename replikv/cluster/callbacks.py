@@ -1,7 +1,5 @@
 """The functions registered with ``Cluster.on_change``."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import math

@@ -1,7 +1,5 @@
 """The Cluster class: the public entry point that ties all of replikv's layers together."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import os

@@ -1,7 +1,5 @@
 """The arguments of a Cluster, as one immutable and validated value."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 from collections.abc import Mapping, Sequence

@@ -5,8 +5,6 @@ therefore found by comparing the bound object with its earlier state after each 
 changes of an unbound key are passed on as they are.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import difflib
 from collections import deque

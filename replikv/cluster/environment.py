@@ -1,7 +1,5 @@
 """Reads the arguments of ``Cluster.from_env()`` from environment variables."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import difflib

@@ -4,8 +4,6 @@ That is necessary in a one-off container, which has no data, and next to a serve
 with workers. The command runs a *guest*: an in-memory learner with a random name, which removes itself when it is done.
 """
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import socket

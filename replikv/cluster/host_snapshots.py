@@ -5,8 +5,6 @@ it has caught up, and then calls ``snapshot``. Every release has both calls. The
 that took over the host's peer between them might have applied less.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable

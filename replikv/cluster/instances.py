@@ -1,7 +1,5 @@
 """Tracks the application's Cluster objects, so that ``replikv.testing`` and ``replikv check`` can find them."""
 
-from __future__ import annotations
-
 import os
 import weakref
 from collections.abc import Callable

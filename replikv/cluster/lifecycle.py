@@ -4,8 +4,6 @@ The lifecycle decides *when* the peer runs and whether this process runs jobs, a
 Async methods, and those that change the state, are called in the peer's event loop. The others are thread-safe.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager

@@ -1,7 +1,5 @@
 """Tasks that follow the map on the application's behalf, and are started again each time the cluster starts."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial

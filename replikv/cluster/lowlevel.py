@@ -1,7 +1,5 @@
 """What other packages in replikv may use of a cluster beyond its public API. Applications must not import it."""
 
-from __future__ import annotations
-
 from replikv.cluster.cluster import Cluster
 from replikv.cluster.lifecycle import Lifecycle
 

@@ -1,7 +1,5 @@
 """Implements ``Cluster.propose`` and ``Cluster.query``, the calls to the application's StateMachine."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Iterator, MappingView
 from typing import Any, TypeVar
 

@@ -1,7 +1,5 @@
 """Carries the application's StateMachine from one run of a cluster to the next, and logs its exceptions."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """What an application has registered with a Cluster. All of it survives a restart or a fork."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from pathlib import Path

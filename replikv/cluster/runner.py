@@ -1,7 +1,5 @@
 """Runs a cluster's peer as a member, a worker or a guest. ``lifecycle.py`` decides when."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import math

@@ -1,7 +1,5 @@
 """Creates a peer from a Cluster's configuration, after checking it against the data directory."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import dataclasses

@@ -3,8 +3,6 @@
 The directory holds the cluster's secret and everything in the map, which may include passwords.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fnmatch

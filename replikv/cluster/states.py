@@ -1,7 +1,5 @@
 """The states and modes of a cluster, and the kinds of users that keep it running. See ``lifecycle.py``."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from typing import Final

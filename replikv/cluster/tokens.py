@@ -5,8 +5,6 @@ know those, because only the peer's thread assigns them. It gets a *local* token
 continues when the thread resumes, and its result determines the outcome.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 from collections import OrderedDict

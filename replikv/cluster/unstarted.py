@@ -3,8 +3,6 @@
 Using the map raises an error. Settings and jobs need a warning, or they would silently keep their defaults or not run.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

@@ -4,8 +4,6 @@ Each variant names only the fields that it changes, so a new field of ClusterCon
 field describes one particular member rather than the cluster or the application, add it to ``_MEMBER_DEFAULTS``.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterable
 from dataclasses import replace

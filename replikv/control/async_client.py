@@ -1,7 +1,5 @@
 """A trio client for the control socket, with which a worker calls its host's peer."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import AsyncGenerator, Callable

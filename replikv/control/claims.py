@@ -9,8 +9,6 @@ The lease is in neither ``LeaseHolders`` nor the lease notes, so a shutdown does
 successor of any release.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Awaitable, Callable
@@ -77,7 +75,7 @@ class ClientClaim:
                     while True:
                         await trio.sleep(math.inf if heartbeat_s is None else heartbeat_s)
                         await self._send({"remaining_s": claim.lease.remaining_s})
-            except (LeaseExpiredError, UnavailableError, OutcomeUnknownError):
+            except LeaseExpiredError, UnavailableError, OutcomeUnknownError:
                 if held or not wait:
                     raise
                 # The cluster was unreachable, so our queue position is lost. Rejoin at the back of the queue.

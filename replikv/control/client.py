@@ -1,7 +1,5 @@
 """A blocking client for the control socket."""
 
-from __future__ import annotations
-
 import contextlib
 import getpass
 import json
@@ -160,7 +158,7 @@ class ControlClient:
             line = self._file.readline()
         except TimeoutError as exc:
             raise _not_responding(self._socket.gettimeout()) from exc
-        except (ConnectionError, ValueError):  # ValueError if another thread closed the client between two reads
+        except ConnectionError, ValueError:  # ValueError if another thread closed the client between two reads
             line = b""
         if not line:
             raise NoPeerError("the peer closed the connection; it has stopped or is shutting down")
@@ -171,7 +169,7 @@ class ControlClient:
 def _os_user() -> str:
     try:
         user = getpass.getuser()
-    except (ImportError, KeyError, OSError):  # a container may run with a user ID that has no name
+    except ImportError, KeyError, OSError:  # a container may run with a user ID that has no name
         user = str(getattr(os, "getuid", lambda: "unknown")())
     if (invoker := os.environ.get("SUDO_USER")) and invoker != user:  # only the peer's user can use the socket
         user = f"{invoker} as {user}"

@@ -1,7 +1,5 @@
 """Edits that keep a key's TTL, for clients whose peer may run a release without the ``keep_ttl`` argument."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from typing import Any

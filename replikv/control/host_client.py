@@ -4,8 +4,6 @@ Only a process that has bound a setting can validate, describe or mask it. The h
 started first, which may have bound other settings or none, so such calls go to a worker that knows the keys.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Collection, Generator, Iterable
@@ -206,5 +204,5 @@ def _ask_worker(path: Path) -> _Process | None:
     try:
         with ControlClient(path, answer_s=WORKER_TIMEOUT_S) as client:
             return _Process.ask(path, client)
-    except (ReplikvError, OSError):  # it is stalled, or was killed
+    except ReplikvError, OSError:  # it is stalled, or was killed
         return None

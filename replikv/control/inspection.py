@@ -3,8 +3,6 @@
 Large values are omitted from these results and must be fetched with ``get``.
 """
 
-from __future__ import annotations
-
 import itertools
 import sys
 import time

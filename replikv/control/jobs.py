@@ -30,8 +30,6 @@ A peer running a release before 0.2.0 omits ``retry_at``, ``busy``, ``problems``
 with ConfigurationError, as it does any unknown call.
 """
 
-from __future__ import annotations
-
 import difflib
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Describes leases for display, without waiting long for the leader."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any, Final
 

@@ -3,8 +3,6 @@
 A Unix socket has mode 0600. Its fallback, a loopback port, requires the handshake in ``storage/socket_files.py``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hmac
 import os

@@ -1,7 +1,5 @@
 """Runs control operations on a cluster in this process, which needs no control socket."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from concurrent.futures import Future

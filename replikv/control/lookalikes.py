@@ -1,7 +1,5 @@
 """Warns a client's user about writes that seem to be meant for a setting, but do not change it."""
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Callable, Collection, Iterator

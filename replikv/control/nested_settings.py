@@ -1,7 +1,5 @@
 """Locates the secrets inside a nested setting's value, which ``replikv import`` cannot tell from its key."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 

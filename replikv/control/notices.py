@@ -4,8 +4,6 @@ The worker rewrites its notice for as long as the problem lasts, so the notice o
 Despite the file's name, its text counts as a problem, unlike the results of the ``notices`` call.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from pathlib import Path

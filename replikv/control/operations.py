@@ -7,8 +7,6 @@ The names, arguments and results below are part of the control protocol (``docs/
 replica work without a leader.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import dataclasses
@@ -591,7 +589,7 @@ class Operations:
         """Return a path's device and inode numbers, or None if this peer cannot see it."""
         try:
             found = await run_in_thread(Path(path).stat)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         return found.st_dev, found.st_ino
 

@@ -1,7 +1,5 @@
 """Creates a file that only its owner and the system's administrators can read."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

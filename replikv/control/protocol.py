@@ -10,8 +10,6 @@ its ``arguments``. Each response carries its request's ``id`` and one of the fol
 A line with an ``id`` and ``"cancel": true`` cancels a long-running call, such as a watch or a held lock.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

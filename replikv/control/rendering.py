@@ -1,7 +1,5 @@
 """Prepares large values for display in a thread, so that the peer keeps sending heartbeats and renewing leases."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeVar
 

@@ -6,8 +6,6 @@ affecting the peer.
 Each worker serves a socket too, which is how a host's metrics are collected.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from pathlib import Path

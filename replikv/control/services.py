@@ -1,7 +1,5 @@
 """Listing and draining the endpoints of the service registry."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 

@@ -24,8 +24,6 @@ object has a row for each of its fields, and a row for itself only if its own ke
   ``docs/format.md`` lists.
 """
 
-from __future__ import annotations
-
 import contextlib
 import difflib
 import functools

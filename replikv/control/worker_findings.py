@@ -1,7 +1,5 @@
 """Collects what ``doctor()`` finds in each of a host's workers, and merges the findings that they share."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterable

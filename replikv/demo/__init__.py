@@ -5,8 +5,6 @@ child runs, and ``pipes`` defines the messages between parent and children. No o
 it uses only the public API.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

@@ -8,8 +8,6 @@ The process exits when its stdin is closed, which also happens if the parent is 
 because a killed parent cannot clean up.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -1,7 +1,5 @@
 """The demo's output: plain text lines prefixed with the elapsed time."""
 
-from __future__ import annotations
-
 import sys
 from typing import Final
 

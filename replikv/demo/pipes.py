@@ -4,8 +4,6 @@ The demo sends requests such as ``{"id": 7, "do": "put", ...}``. A child sends r
 or ``{"id": 7, "error": "..."}``) and notifications (``{"news": "change", ...}``).
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

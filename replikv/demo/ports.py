@@ -1,7 +1,5 @@
 """Finds free ports for peers that are killed and restarted on the same port."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

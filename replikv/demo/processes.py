@@ -1,7 +1,5 @@
 """Parent-side handles for the demo's child processes: starting, killing, sending requests and reading reports."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import itertools

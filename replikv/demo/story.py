@@ -1,7 +1,5 @@
 """The steps of the demo. Each step is verified before it is reported, and a failed check aborts the demo."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

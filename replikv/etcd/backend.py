@@ -1,7 +1,5 @@
 """State shared by a gateway's services: the map, key visibility, and conversion to etcd headers, entries and errors."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import itertools

@@ -1,7 +1,5 @@
 """etcd's Cluster, Maintenance and Auth services, to the extent that they apply to embedded peers."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Mapping
 from typing import Final, NoReturn

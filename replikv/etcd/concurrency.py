@@ -4,8 +4,6 @@ Contenders are keys under a common prefix, each attached to its client's lease a
 and ``replikv.recipes`` use the same layout, so ``locks/reports`` is the same lock as ``Lock(store, "reports")``.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping
 from typing import Final

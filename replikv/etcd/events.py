@@ -3,8 +3,6 @@
 Watches on the same keys share one reader, called a *feed*, so that each event is encoded only once.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Awaitable, Callable, Iterator

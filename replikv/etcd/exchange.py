@@ -1,7 +1,5 @@
 """The interface that HTTP/1.1 and HTTP/2 requests have in common, so that one handler serves both."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

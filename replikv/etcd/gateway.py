@@ -1,7 +1,5 @@
 """The etcd gateway: a server for etcd clients that runs alongside a peer."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import math

@@ -11,8 +11,6 @@ call's deadline expires.
 The protocol is described in https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md.
 """
 
-from __future__ import annotations
-
 import math
 import ssl
 import traceback

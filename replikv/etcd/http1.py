@@ -4,8 +4,6 @@ Requests have the same interface as HTTP/2 requests, so one handler serves both.
 client closes the connection, which stops any watch or pending lock acquisition.
 """
 
-from __future__ import annotations
-
 import http
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final

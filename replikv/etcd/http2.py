@@ -10,8 +10,6 @@ clients or the cluster:
 - Connections, memory and deadlines are subject to the limits in ``limits.py``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import ssl
@@ -203,7 +201,7 @@ def _address(stream: trio.abc.Stream) -> str:
         return ""
     try:
         host, port = stream.socket.getpeername()[:2]
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 

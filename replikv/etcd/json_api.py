@@ -16,8 +16,6 @@ The paths under ``/v3/`` are::
     auth/         authenticate
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Iterable, Mapping
@@ -132,7 +130,7 @@ class JsonApi:
         try:
             with trio.fail_after(HEALTH_TIMEOUT_S):
                 await self._backend.store.barrier()
-        except (ReplikvError, trio.TooSlowError):
+        except ReplikvError, trio.TooSlowError:
             return False
         return True
 

@@ -1,7 +1,5 @@
 """JSON encoding of messages, using protobuf's JSON mapping with etcd's field names and gRPC's size limits."""
 
-from __future__ import annotations
-
 import functools
 import json
 import math

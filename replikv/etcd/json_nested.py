@@ -3,8 +3,6 @@
 A transaction's response cannot be split into ``EncodedChunks``, because its keys are not at the top level.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator
 from typing import Any, Final

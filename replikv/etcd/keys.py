@@ -13,8 +13,6 @@ Any other key is *escaped* to a str that sorts in the same position. The escaped
 A key that contains ``ESCAPE`` itself is escaped in the same way.
 """
 
-from __future__ import annotations
-
 import bisect
 import dataclasses
 from typing import Final

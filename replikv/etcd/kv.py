@@ -1,7 +1,5 @@
 """etcd's KV service: ranges, puts, deletes, transactions and compaction."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """Checks whether all keys of a lease lie within a set of key ranges, without visiting each key of a large lease."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from replikv.etcd.keys import KeyRange, decode_lease

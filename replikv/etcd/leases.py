@@ -1,7 +1,5 @@
 """etcd's Lease service."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Mapping
 from typing import Final

@@ -18,8 +18,6 @@ the other timeouts close the stream or connection. On a trusted connection, watc
 idle HTTP/2 channels never time out.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections import Counter

@@ -12,8 +12,6 @@ pool, where they would clash with those of etcd's Python clients. These classes 
 protobuf version.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, dataclass_transform, get_args, get_origin, get_type_hints

@@ -5,8 +5,6 @@ request. Revoking a lease, renewing it or attaching a key to it requires write a
 or its ID requires read access to all of them.
 """
 
-from __future__ import annotations
-
 import itertools
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Selection, sorting and limiting of the entries for a RangeRequest."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Callable, Iterable, Iterator

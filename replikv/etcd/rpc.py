@@ -4,8 +4,6 @@ Field names are etcd's, converted to Python style: ``peerURLs`` becomes ``peer_u
 last line of this module replaces each declaration with a protobuf class.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import IntEnum
 from typing import Annotated

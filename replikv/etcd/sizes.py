@@ -1,7 +1,5 @@
 """Transaction size limits, which are checked before any other code iterates over the operations."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Final
 

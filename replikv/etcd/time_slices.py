@@ -1,7 +1,5 @@
 """Time slicing for client work. Only one slice runs at a time, and all other tasks get to run between slices."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import trio

@@ -8,8 +8,6 @@ transaction is applied. If a guard fails, the transaction is translated again.
 Range operations and ``prev_kv`` are not replicated. They are read from this replica afterwards (see ``txn_reads.py``).
 """
 
-from __future__ import annotations
-
 import contextlib
 import operator
 from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -216,7 +214,7 @@ class _Lowering:
         try:
             operator = _OPERATORS[compare.result]
             target = rpc.CompareTarget(compare.target)
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             raise GrpcError(Status.INVALID_ARGUMENT, "replikv: unknown comparison operator or target") from None
         holds = _HOLDS[operator]
         if target == rpc.CompareTarget.VALUE:

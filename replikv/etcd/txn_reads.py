@@ -9,8 +9,6 @@ Range operations and ``prev_kv`` fail if they cover more than 64 MiB, or if the 
 has already been compacted. The client can then fetch the keys with a separate ``Range`` request.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 from collections.abc import Iterator

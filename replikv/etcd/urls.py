@@ -8,8 +8,6 @@ Earlier releases do not support announcements, so their gateways store their URL
 there. While any member runs such a release, all gateways do the same.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Final
 

@@ -5,8 +5,6 @@ so every gateway that has this user accepts them, as clients with several endpoi
 invalidates the user's tokens. As in etcd, each use resets a token's TTL, but only on the gateway where it is used.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import hmac

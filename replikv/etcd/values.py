@@ -11,8 +11,6 @@ Python code, the text is *stale* and a gateway eventually deletes it. An import 
 as a newer value, so a text is also checked against the value before it is used.
 """
 
-from __future__ import annotations
-
 import base64
 import dataclasses
 import datetime
@@ -92,7 +90,7 @@ class ValueCodec:
         try:
             # Unlike ==, repr distinguishes 1, 1.0 and True.
             return text if text is not None and repr(json.loads(text)) == repr(entry.value) else None
-        except (ValueError, RecursionError):  # the text was edited in an export
+        except ValueError, RecursionError:  # the text was edited in an export
             return None
 
     def _text_with_revision_of(self, entry: Entry) -> str | None:
@@ -164,7 +162,7 @@ def _parse(key: str, data: bytes) -> tuple[Any, str | None]:
         text = data.decode()
         value = json.loads(text, parse_constant=_reject_constant)
         return value, None if to_json(value) == text else text
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         shown = data[:PREVIEW_BYTES].decode(errors="replace")
         raise GrpcError(
             Status.INVALID_ARGUMENT,

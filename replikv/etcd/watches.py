@@ -7,8 +7,6 @@ A single task sends all of a stream's responses. Events that accumulate for a wa
 response.
 """
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """Resolves type annotations: forward references, aliases, type variables and unions."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import sys

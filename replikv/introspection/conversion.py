@@ -3,8 +3,6 @@
 Error messages never include the value, because it may be a secret.
 """
 
-from __future__ import annotations
-
 import collections.abc
 import contextlib
 import datetime

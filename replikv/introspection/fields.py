@@ -1,7 +1,5 @@
 """Introspects the fields of a settings class: a pydantic model, dataclass, attrs class or msgspec Struct."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import datetime

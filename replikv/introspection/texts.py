@@ -4,8 +4,6 @@ The text is the one that live settings accept, except for a timedelta. That is a
 of seconds, because msgspec stores it that way, and because a float cannot represent every timedelta.
 """
 
-from __future__ import annotations
-
 import datetime
 import ipaddress
 import pathlib

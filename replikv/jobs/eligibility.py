@@ -1,7 +1,5 @@
 """Decides whether this process runs jobs. The decision is pure, and ``cluster/lifecycle.py`` supplies its inputs."""
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass
 

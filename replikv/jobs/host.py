@@ -1,7 +1,5 @@
 """The interface through which scheduled jobs take part in a cluster's startup and shutdown."""
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 import os

@@ -3,8 +3,6 @@
 Tests and commands log their reason only at info level.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable

@@ -10,8 +10,6 @@ Each process that can run the job also has a leased key under ``_replikv/leading
 ``recipes/jobs/candidates.py``).
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import time

@@ -9,8 +9,6 @@ or between functions with the same module name, code and schedule, cannot be det
 Stored errors are masked again when they are shown, because releases up to 0.5.0 store the passwords in URLs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import datetime
@@ -209,7 +207,7 @@ def rerun_advice(name: str) -> str:
 def _utc(timestamp: float) -> str:
     try:
         return f"{datetime.datetime.fromtimestamp(timestamp, datetime.UTC):%Y-%m-%d %H:%M:%S} UTC"
-    except (OverflowError, ValueError, OSError):
+    except OverflowError, ValueError, OSError:
         return "an invalid time"
 
 

@@ -9,8 +9,6 @@ An assignment inside a nested object can be lost when another of its fields chan
 deleted.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Container, Iterator, Mapping

@@ -4,8 +4,6 @@ The author is the OS user and host for the CLI, the name from ``authorize`` for 
 for an etcd client. For a program, it is the name, process ID and host.
 """
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 import functools

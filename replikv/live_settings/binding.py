@@ -1,7 +1,5 @@
 """Binds a settings object to its keys, and turns their values into versions of the object."""
 
-from __future__ import annotations
-
 import contextlib
 import difflib
 import os

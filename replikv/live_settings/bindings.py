@@ -5,8 +5,6 @@ already up to date when ``put`` returns, and when a watch or callback receives t
 validators run inside that iteration.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Awaitable, Callable, Iterable, Iterator

@@ -5,8 +5,6 @@ result in the ``__dict__`` that it saw beforehand, which the update has replaced
 Django's and that of slotted attrs classes, store their result afterwards, so they are wrapped.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import types

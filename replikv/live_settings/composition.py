@@ -1,7 +1,5 @@
 """Composes the history record of a change to a setting, and the steps that store it."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import sys

@@ -13,8 +13,6 @@ the history is compacted without a copy, a new process uses as many of the store
 if a key had several invalid values, or if their classes validate it differently.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Final
 

@@ -4,8 +4,6 @@ Unlike a declared secret (see ``masking.py``), a credential is hidden only from 
 records it, so that a change can be undone, and ``replikv get`` prints it.
 """
 
-from __future__ import annotations
-
 import datetime
 import decimal
 import enum

@@ -1,7 +1,5 @@
 """Decides which of the stored values take effect, if the settings class rejects some of them."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 A running process and ``replikv check`` both get their findings from here, so their verdicts cannot differ.
 """
 
-from __future__ import annotations
-
 import contextlib
 import difflib
 import itertools
@@ -125,7 +123,7 @@ def _is_read(entry: UnknownEntry) -> bool:
     def fields(row: dict[Any, Any]) -> dict[str, Any] | None:
         try:
             made = convert(entry.kind, copied(row))
-        except (InvalidValueError, SystemExit):  # a validator may call sys.exit for a value that it rejects
+        except InvalidValueError, SystemExit:  # a validator may call sys.exit for a value that it rejects
             return None
         return made if isinstance(made, dict) else attributes_of(made)
 

@@ -10,8 +10,6 @@ read back through the class, and refused unless the field would hold the value t
   an attrs class, that includes a ``NamedTuple``, a compiled pattern and a combination of flags.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import datetime
@@ -251,7 +249,7 @@ class _Converter:
         if layout.is_model and self._as_library:
             try:
                 return value.model_dump(by_alias=True, round_trip=True, warnings=False)
-            except (TypeError, ValueError):
+            except TypeError, ValueError:
                 raise EncodingError("the model cannot be serialized") from None
         if layout.is_root_model:
             return value.root

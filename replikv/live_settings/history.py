@@ -6,8 +6,6 @@ outside every bound prefix, so a program that lists or watches its own keys does
 A change made through a nested object's key appears in that key's history.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple

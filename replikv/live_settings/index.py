@@ -1,7 +1,5 @@
 """Finds the bindings that a key belongs to, without visiting the others. There may be one for each tenant."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

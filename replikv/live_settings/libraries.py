@@ -1,7 +1,5 @@
 """The templates for dataclasses, attrs classes and msgspec Structs. The one for pydantic is in ``models.py``."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import inspect

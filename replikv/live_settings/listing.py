@@ -1,7 +1,5 @@
 """Describes bound fields for people: their type, bounds, description and values."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import decimal

@@ -1,7 +1,5 @@
 """Chooses between the value that a file format gives a literal, such as YAML's False for ``no``, and its text."""
 
-from __future__ import annotations
-
 import datetime
 import enum
 import re

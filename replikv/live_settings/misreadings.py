@@ -13,8 +13,6 @@ For a program's own writes, only such a list, an eight-digit date, text that dro
 masked secret are refused.
 """
 
-from __future__ import annotations
-
 import datetime
 import re
 from collections.abc import Iterator, Mapping

@@ -4,8 +4,6 @@ It splits the class's core schema in two. One validator converts fields, and is 
 other runs the hooks: ``model_post_init`` and the model validators that receive the finished object.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 from collections.abc import Callable, Collection, Iterator, Mapping

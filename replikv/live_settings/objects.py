@@ -1,7 +1,5 @@
 """Reads, copies and updates the attributes of an object, even if it is frozen."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import functools

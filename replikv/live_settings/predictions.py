@@ -19,8 +19,6 @@ that this command made the predicted revision. That relies on three things:
    map. To that end, it deletes the old records that the other process's change to the setting displaces anyway.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import operator

@@ -3,8 +3,6 @@
 A listing loses little by hiding too much. An error is garbled by it, so the parts that many texts share are left out.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any, Final

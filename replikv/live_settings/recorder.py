@@ -12,8 +12,6 @@ A process without the settings class cannot tell which keys are settings, or whi
 recent writes, and adds the author to the records of those writes when they appear.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import random

@@ -12,8 +12,6 @@ prove that there was a secret. These values are judged as follows:
   the class keeps them as extras, or expects a different type, the value is shown, even if it contains a secret.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import typing

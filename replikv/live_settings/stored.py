@@ -10,8 +10,6 @@ field therefore does not touch a large table, except in these cases:
   versions to find the last valid one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Mapping
 from typing import Any, Final, TypeAlias, TypeVar
 

@@ -20,8 +20,6 @@ This happens with:
 - A hook that converts a field in place (``self.timeout *= 1000``) and derives another value from the result.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import numbers
@@ -209,7 +207,7 @@ class Template:
             return None
         try:
             template = self._template_of(settings, self._fields[name].nested_class(settings), None)
-        except (InvalidValueError, ConfigurationError):
+        except InvalidValueError, ConfigurationError:
             return None
         if any(template.limitations()):
             return None

@@ -3,8 +3,6 @@
 The *hooks* are the code that a class runs on a finished object, such as ``__post_init__`` and model validators.
 """
 
-from __future__ import annotations
-
 import dis
 import inspect
 import itertools
@@ -92,7 +90,7 @@ def trace(hooks: Callable[[Any], object], settings: object) -> Trace:
     object.__setattr__(stand_in, "__dict__", assigned)
     try:
         hooks(stand_in)
-    except (Exception, SystemExit):
+    except Exception, SystemExit:
         return Trace(everything, dict.fromkeys(everything, everything))
     note_writes()
     reference = weakref.ref(stand_in)

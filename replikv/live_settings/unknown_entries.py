@@ -6,8 +6,6 @@ apply their own rules, such as the items of a list, which this module covers too
 All the rows of a table are examined together, one level at a time, which takes no function call for each row.
 """
 
-from __future__ import annotations
-
 import enum
 import itertools
 import typing

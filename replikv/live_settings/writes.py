@@ -3,8 +3,6 @@
 All writes are submitted as commands, so no write can bypass validation.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Collection, Iterator
 

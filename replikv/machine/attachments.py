@@ -5,8 +5,6 @@ set is converted to a sorted structure, because a large lease is revoked in seve
 add milliseconds to each of them.
 """
 
-from __future__ import annotations
-
 import heapq
 from bisect import bisect_right
 from collections.abc import Callable, KeysView, Sequence

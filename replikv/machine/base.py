@@ -1,7 +1,5 @@
 """The interface of a replicated state machine."""
 
-from __future__ import annotations
-
 import abc
 from collections.abc import Iterable, Iterator
 from typing import ClassVar

@@ -4,8 +4,6 @@ A batch is encoded and decoded by built-in functions that process whole lists, s
 ``docs/format.md`` for the layout.
 """
 
-from __future__ import annotations
-
 import bisect
 import io
 import itertools

@@ -3,8 +3,6 @@
 The resulting chunks depend only on the items.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final
 

@@ -11,8 +11,6 @@ the UPGRADE, so all replicas that apply a command apply it identically.
 with different limits, it makes a one-time proposal to adopt them (``peer/cluster_settings.py``).
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import struct

@@ -7,8 +7,6 @@ map, the result starts with a revision: the command's own if it changed anything
 These layouts are used on disk and on the wire. New operations may be added, but existing ones must never change.
 """
 
-from __future__ import annotations
-
 import enum
 import struct
 from collections.abc import Mapping

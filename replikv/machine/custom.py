@@ -1,7 +1,5 @@
 """The results and snapshots of the application's StateMachine, including those of code that has bugs."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 from collections.abc import Iterator

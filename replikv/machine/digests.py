@@ -11,8 +11,6 @@ though they apply commands at different times. Digests are sent along with their
 formats are not compared.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 __all__ = ["DIGESTS_MAX", "DIGEST_BYTES", "FORMAT", "INTERVAL", "NO_DIGEST", "DigestHistory", "StateDigest"]

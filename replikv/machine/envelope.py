@@ -4,8 +4,6 @@ Raft reads only the header, and never decodes CBOR. These layouts are used on di
 so new command kinds may be added, but existing ones must never change.
 """
 
-from __future__ import annotations
-
 import enum
 import struct
 from collections.abc import Iterable

@@ -8,8 +8,6 @@ Version 1 of the format encodes each record separately. Version 2 stores them in
 The bytes depend only on the replicated state, not on compacted history that a replica still holds in memory.
 """
 
-from __future__ import annotations
-
 import itertools
 import operator
 import struct

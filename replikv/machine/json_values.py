@@ -16,8 +16,6 @@ a dollar sign, and so is any dict that could be mistaken for such an object:
 ==================================================  ====================================================================
 """
 
-from __future__ import annotations
-
 import base64
 import datetime
 import decimal

@@ -3,8 +3,6 @@
 The first line is a header. Each subsequent line holds one key, with its value encoded as in ``json_values.py``.
 """
 
-from __future__ import annotations
-
 import codecs
 import itertools
 import json

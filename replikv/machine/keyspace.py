@@ -17,8 +17,6 @@ incrementally, up to the *physical* floor, which never passes a pin. Command res
 immutable, so each keyspace reuses its twin's object wherever the two are equal, and the data is held only once.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 import operator

@@ -12,8 +12,6 @@ Every replica follows the same rules:
 6. Operations from a later command version have no effect until an UPGRADE to that version (see cluster_settings.py).
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Final
@@ -133,7 +131,7 @@ class KeyValueMachine(StateMachine):
             return bytes([exc.status]) + str(exc).encode()
         except EncodingError:  # the message may quote cbor2, whose wording varies between versions
             return _FAILED + b"a value is not one that replikv has encoded"
-        except (struct.error, IndexError):
+        except struct.error, IndexError:
             return _FAILED + b"the command is shorter than its fields say"
         except UnicodeDecodeError:
             return _FAILED + b"the key is not UTF-8"

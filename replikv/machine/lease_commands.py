@@ -3,8 +3,6 @@
 They are CLUSTER commands, which no other peer can propose. They refer to leases by number and skip those that are gone.
 """
 
-from __future__ import annotations
-
 import itertools
 import struct
 from collections.abc import Iterable, Mapping

@@ -22,8 +22,6 @@ Rules:
 The tables are dicts of integers, so Python's garbage collector tracks no object per lease.
 """
 
-from __future__ import annotations
-
 import itertools
 import struct
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A stand-in for the application's StateMachine, for code that only copies its state."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import ClassVar
 

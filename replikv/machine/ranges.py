@@ -1,7 +1,5 @@
 """Key ranges. Keys are ordered by code point, which matches both UTF-8 byte order and Python's str ordering."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ A *tombstone* records that the key was deleted at its ``mod_revision``. Its ``le
 the key was deleted explicitly. It has no value, and its ``create_revision`` and ``version`` are 0.
 """
 
-from __future__ import annotations
-
 import operator
 import struct
 import zlib

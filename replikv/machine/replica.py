@@ -4,8 +4,6 @@ Identical logs produce byte-for-byte identical replicas, regardless of local act
 old revisions or freeing memory.
 """
 
-from __future__ import annotations
-
 import bisect
 import hashlib
 import itertools
@@ -318,7 +316,7 @@ class Replica:
                     self.urgency.note_checkpoint(self.position)
             else:
                 return _UNKNOWN_COMMAND
-        except (IndexError, struct.error, InternalError):
+        except IndexError, struct.error, InternalError:
             return _FAILED + b"a command for the whole replica that no version of replikv writes"
         return _OK
 

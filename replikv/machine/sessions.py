@@ -19,8 +19,6 @@ The table is bounded. Registering more than ``sessions_max`` sessions, or loweri
 whose last command has the lowest position. Positions come from the log, so all replicas evict the same sessions.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterable, Iterator
 from itertools import repeat

@@ -15,8 +15,6 @@ Invariants:
 2. A block is empty only if the whole set is. A small block or page is merged with its neighbour if there is room.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from itertools import islice

@@ -20,8 +20,6 @@ A put with ``lease=KEEP`` needs no support here. The store sends a transaction t
 the local replica, and retries if that lease has changed.
 """
 
-from __future__ import annotations
-
 import bisect
 import decimal
 import enum

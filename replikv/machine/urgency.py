@@ -8,8 +8,6 @@ everything in a snapshot, are therefore urgent. These can wait:
   automatic compactions that counting causes, which leave the contents of a backup as they were.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

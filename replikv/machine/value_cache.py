@@ -21,8 +21,6 @@ from seeing stale values:
    the cell it will fill, so cache hits do not need to check the flag.
 """
 
-from __future__ import annotations
-
 import datetime
 import sys
 import uuid

@@ -9,8 +9,6 @@ Values are validated *iteratively* before they are encoded. Tuples and frozenset
 dict keys or set elements.
 """
 
-from __future__ import annotations
-
 import datetime
 import decimal
 import enum

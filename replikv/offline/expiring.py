@@ -4,8 +4,6 @@ The replicated state does not say whether a process is renewing a lease. When in
 outlives its process by one TTL, as it does after a restore, whereas an omitted key is lost.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -17,8 +17,6 @@ location has no record of earlier clusters, it continues from the Unix time in m
 All functions are blocking and need no event loop.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import uuid

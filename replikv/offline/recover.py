@@ -34,8 +34,6 @@ and the recovery starts over. In the fifth, the operator has to decide. A rename
 so another process's data is never lost.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import os

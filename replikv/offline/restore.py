@@ -19,8 +19,6 @@ All initial members start with the same snapshot at index 1 and term 1, and with
 the same as a normal bootstrap. All functions are blocking and need no event loop.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import os

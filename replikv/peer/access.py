@@ -1,7 +1,5 @@
 """The state of a peer, and the checks that it is called in the right state, thread and process."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Sequence
 from typing import TypeVar

@@ -1,7 +1,5 @@
 """Applies committed entries to the replica in order, a time slice at a time."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 

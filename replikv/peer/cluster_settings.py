@@ -23,8 +23,6 @@ A replica that encounters an unsupported version in an entry or snapshot stops w
 peer that is too old is refused. A peer without a StateMachine counts as having StateMachine version 0.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

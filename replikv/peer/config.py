@@ -1,7 +1,5 @@
 """The configuration of one peer, resolved from the arguments of a Cluster and the contents of its data directory."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -12,8 +12,6 @@
 Only a bounded number of positions is remembered, both ahead of this replica and behind it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

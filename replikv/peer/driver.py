@@ -18,8 +18,6 @@ While the driver's task is parked, the task that delivers a frame or a completed
 on three peers takes about seven such iterations, each of which would otherwise cost an extra event loop pass.
 """
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Callable, Collection, Sequence

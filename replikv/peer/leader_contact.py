@@ -11,8 +11,6 @@ There are three measures, because they have to err in different directions:
   leader is silent. No membership decision depends on it.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

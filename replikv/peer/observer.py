@@ -1,7 +1,5 @@
 """The hooks through which the simulator checks invariants at each step of a driver."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from replikv.raft.messages import Message

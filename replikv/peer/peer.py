@@ -1,7 +1,5 @@
 """The interface that the store and the Cluster use to call a peer."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections import ChainMap

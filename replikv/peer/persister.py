@@ -1,7 +1,5 @@
 """Group commit: one disk write is in flight at a time, and one fsync covers all the writes queued behind it."""
 
-from __future__ import annotations
-
 import contextlib
 import queue
 import threading

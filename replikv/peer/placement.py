@@ -12,8 +12,6 @@
 The application's load is the CPU time of the process, minus a generous estimate of the peer's own work.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection
 from typing import Final

@@ -7,8 +7,6 @@ count the time since the last heartbeat, so it replays them when it resumes. It 
 heartbeat is late. That is before an election timeout has passed, so quiescing never delays failure detection.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from typing import Final

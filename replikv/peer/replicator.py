@@ -1,7 +1,5 @@
 """The interface between the store and the peer. The store depends on consensus only through this interface."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 

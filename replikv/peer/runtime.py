@@ -3,8 +3,6 @@
 A peer gets a new runtime each time it rejoins its cluster (``bootstrap/rejoining.py``).
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import random

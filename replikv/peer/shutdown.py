@@ -10,8 +10,6 @@ The notice is a value of the ``CATCHING_UP`` attribute, because a leader of an e
 attribute in the membership. Such a release sends no notices, which can only cause a needless warning after a restore.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Awaitable, Callable

@@ -12,8 +12,6 @@ The peer's tasks are protected from KeyboardInterrupt. Its blocking calls use de
 cannot starve them by exhausting trio's thread pool.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """The injection point that lets tests and the simulator replace a peer's components."""
 
-from __future__ import annotations
-
 import contextvars
 from collections.abc import Callable
 from dataclasses import dataclass

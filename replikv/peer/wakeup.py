@@ -1,7 +1,5 @@
 """A reusable event for a single waiter."""
 
-from __future__ import annotations
-
 import trio
 
 __all__ = ["Wakeup"]

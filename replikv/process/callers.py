@@ -1,7 +1,5 @@
 """Identifies the asyncio task or thread that makes a call, or on whose behalf a trio task runs."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator, Sequence

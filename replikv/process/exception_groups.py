@@ -1,7 +1,5 @@
 """Separates the real errors in an exception group from cancellations."""
 
-from __future__ import annotations
-
 import trio
 
 __all__ = ["is_cancellation", "sole_error"]

@@ -1,7 +1,5 @@
 """Runs cleanup when the process exits, including under servers that bypass ``atexit``."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import functools

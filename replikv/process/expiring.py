@@ -3,8 +3,6 @@
 Expiry is checked in the calling thread, so the event fires on time even if the peer's thread is starved.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import threading

@@ -4,8 +4,6 @@ Parent and child would wait on the same poll object and steal each other's event
 therefore never run the event loop, not even to shut it down, so the child exits before its first loop iteration.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

@@ -10,8 +10,6 @@ loop or because Python discards it during its own post-fork cleanup. Signals are
 closed its descriptors.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

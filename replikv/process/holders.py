@@ -8,8 +8,6 @@ it is reported until it ends. If it would never end on its own and runs on async
 Until a holder is told to stop, it has no task and no timer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

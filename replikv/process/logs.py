@@ -10,8 +10,6 @@ Duplicate lines within ``REPEAT_S`` are therefore suppressed and counted, and th
 line is written.
 """
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import logging

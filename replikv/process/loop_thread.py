@@ -1,7 +1,5 @@
 """Tracks the thread whose event loop runs a peer, and builds the errors for calls from other threads."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import queue

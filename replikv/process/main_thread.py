@@ -1,7 +1,5 @@
 """Reads the main thread's stack, from any thread."""
 
-from __future__ import annotations
-
 import functools
 import gc
 import itertools

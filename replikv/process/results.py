@@ -1,7 +1,5 @@
 """Captured call results that can be passed to another task or thread."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Generic, NoReturn, TypeAlias, TypeVar

@@ -1,7 +1,5 @@
 """Graceful shutdown in response to a signal."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

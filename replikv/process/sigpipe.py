@@ -6,8 +6,6 @@ application, so replikv instead asks the OS to report an error on each of its wr
 they are wrapped by ``transport/sending.py``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import socket

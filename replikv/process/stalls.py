@@ -1,7 +1,5 @@
 """Detects event loop stalls from any thread, using only the clock and no cooperation from the stalled loop."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

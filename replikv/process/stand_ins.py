@@ -3,8 +3,6 @@
 Handlers format an exception themselves, and some, such as Sentry's, also read the local variables of its frames.
 """
 
-from __future__ import annotations
-
 import contextlib
 import linecache
 import re

@@ -1,7 +1,5 @@
 """A switch that any thread can use to start and stop trio tasks."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable
 from typing import Final

@@ -13,8 +13,6 @@ to poll for I/O, and reacquires it before the waiting thread wakes up. A disk wr
 finish. To prevent this, the loop periodically sleeps for a moment while a thread has work to do.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import time

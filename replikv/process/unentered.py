@@ -4,8 +4,6 @@ Only calls that read like a question are checked. Correct programs keep other co
 and test them for truth, as in ``with guard or nullcontext():``.
 """
 
-from __future__ import annotations
-
 import functools
 import warnings
 import weakref

@@ -1,7 +1,5 @@
 """The syntax that the ``REPLIKV_*`` environment variables share."""
 
-from __future__ import annotations
-
 from typing import Final
 
 __all__ = ["parse_boolean"]

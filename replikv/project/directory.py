@@ -3,8 +3,6 @@
 The CLI imports this module on every run, so it has no heavy imports.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -6,8 +6,6 @@ An environment variable describes it, so that the servers and CLI commands that 
 pytest imports this module on every run, so it has no heavy imports.
 """
 
-from __future__ import annotations
-
 import atexit
 import itertools
 import json

@@ -11,8 +11,6 @@ The semantics follow etcd's confchange package, with one difference: ``Transitio
 rule 1 allows it, whereas etcd decides based on the number of changes.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Collection, Iterable
 

@@ -11,8 +11,6 @@ an election on the strength of entries it no longer has. Self-addressed messages
 acknowledgement of its own entries) are held back too, so that nothing counts until durable (thesis 10.2.1, 11.7.3).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random

@@ -3,8 +3,6 @@
 These functions operate on a ``Raft`` instance and are called from core.py.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from replikv.raft.entries import NO_NODE

@@ -1,7 +1,5 @@
 """Log entries, and the other state that must survive a crash."""
 
-from __future__ import annotations
-
 import enum
 from typing import Final, NamedTuple
 

@@ -9,8 +9,6 @@
 These never reach users. The runtime either retries the proposal or raises its own error.
 """
 
-from __future__ import annotations
-
 __all__ = ["ChangePendingError", "InvalidChangeError", "ProposalDroppedError"]
 
 

@@ -20,8 +20,6 @@ stopped serving reads.
 These functions operate on a ``Raft`` instance and are called from core.py.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from replikv.raft import elections

@@ -4,8 +4,6 @@ Raft assumes that a member never loses durable state, and that only one instance
 explain what to do when either assumption is violated.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 __all__ = ["DIVERGED_LOGS_ADVICE", "two_leaders"]

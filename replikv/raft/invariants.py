@@ -27,8 +27,6 @@ voters and learners     the two sets are disjoint; a candidate or leader is a vo
 ======================  =============================================================================================
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ These functions operate on a ``Raft`` instance in the leader role. See replicati
 reads.py for reads, and transfer.py for leadership transfer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The core's view of the replicated log: stable storage, entries that are not yet durable, and the log positions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from replikv.errors import InternalError
@@ -91,7 +89,7 @@ class RaftLog:
         """Return whether the log is known to have an entry with this index and term."""
         try:
             return self.term(index) == term
-        except (CompactedIndexError, UnavailableIndexError):
+        except CompactedIndexError, UnavailableIndexError:
             return False
 
     def is_up_to_date(self, index: int, term: int) -> bool:
@@ -154,7 +152,7 @@ class RaftLog:
         while index > 0:
             try:
                 own_term = self.term(index)
-            except (CompactedIndexError, UnavailableIndexError):
+            except CompactedIndexError, UnavailableIndexError:
                 return index, 0
             if own_term <= term:
                 return index, own_term

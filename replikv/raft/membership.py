@@ -5,8 +5,6 @@ which is readable in a hex dump and can gain fields without a format change. Unk
 Sources: thesis, chapter 4; joint consensus as in section 4.3.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import json

@@ -5,8 +5,6 @@ pre-vote carries the term of the election that would follow it (thesis 9.6). App
 RequestVoteResponse depend on durable state, so the core queues them separately until that state is on disk.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from replikv.raft.entries import Entry, SnapshotMetadata

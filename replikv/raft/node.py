@@ -15,8 +15,6 @@ To handle a Ready:
 4.  Serve ``reads`` once their index has been applied.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """Tracking of each member's replication progress on a leader, and of the votes received by a candidate."""
 
-from __future__ import annotations
-
 import collections
 import enum
 from collections.abc import Callable

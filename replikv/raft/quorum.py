@@ -5,8 +5,6 @@ agree (thesis 4.3). There are deliberately no fast paths: sorting a few numbers 
 have caused lost commits in other implementations.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Collection, Mapping
 from typing import Final

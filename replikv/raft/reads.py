@@ -19,8 +19,6 @@ rely on clocks.
 These functions operate on a ``Raft`` instance in the leader role.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from typing import TYPE_CHECKING, NamedTuple

@@ -13,8 +13,6 @@ As a result, any two configurations in use at the same time are at most one chan
 These functions operate on a ``Raft`` instance.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from replikv.errors import InternalError

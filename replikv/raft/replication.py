@@ -12,8 +12,6 @@ A learner with a disk should not be lazy, because its write would follow the vot
 These functions operate on a ``Raft`` instance in the leader role.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from replikv.errors import InternalError

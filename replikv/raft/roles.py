@@ -14,8 +14,6 @@
 8.  Learners and removed nodes remain followers.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from types import MappingProxyType

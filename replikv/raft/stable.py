@@ -5,8 +5,6 @@ maintains a ``MemoryStorage`` as its in-memory image for this purpose. The core 
 sequence of ``Write`` objects.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Protocol
 

@@ -6,8 +6,6 @@ an election timeout is cancelled, and the leader resumes normal operation.
 These functions operate on a ``Raft`` instance in the leader role.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ This data is either waiting for the writer or being written, and a new leader ma
 (:mod:`replikv.raft.log`) looks here first, and then in stable storage.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from replikv.errors import InternalError

@@ -1,7 +1,5 @@
 """Base classes for recipes that are acquired with ``async with`` and released when the block exits."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import AsyncGenerator, Iterator, Sequence

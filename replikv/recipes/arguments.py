@@ -1,7 +1,5 @@
 """Validation of the recipes' numeric arguments."""
 
-from __future__ import annotations
-
 import math
 
 from replikv import ConfigurationError

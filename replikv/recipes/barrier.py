@@ -1,7 +1,5 @@
 """A distributed barrier, at which a fixed number of parties wait for each other."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import AsyncGenerator, Sequence

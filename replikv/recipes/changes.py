@@ -1,7 +1,5 @@
 """Waiting for a change to the local replica."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from replikv import Change, CompactedError, Store

@@ -1,7 +1,5 @@
 """A counter shared by all processes."""
 
-from __future__ import annotations
-
 from replikv import Store
 from replikv.process.callers import repeatable
 from replikv.recipes.names import recipe_prefix

@@ -1,7 +1,5 @@
 """Leader election, in which one candidate leads at a time and publishes a value that every process can read."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import AsyncGenerator

@@ -1,7 +1,5 @@
 """Key prefixes for recipes."""
 
-from __future__ import annotations
-
 from replikv import ConfigurationError, Store
 
 __all__ = ["check_store", "recipe_prefix"]

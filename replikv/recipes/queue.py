@@ -34,8 +34,6 @@ in a single transaction. Even under contention, it therefore gets an item in abo
 left for it, it waits in line.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import itertools

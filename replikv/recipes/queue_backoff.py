@@ -4,8 +4,6 @@ Beyond ``leases_max``, an item shares another one's lease, and is retried with i
 a key with a TTL. If that quota is full too, the item keeps its consumer's lease for up to ``visibility_s``.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Finds a queue's unclaimed items in the local replica. ``queue.py`` describes the keys."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

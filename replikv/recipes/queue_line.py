@@ -12,8 +12,6 @@ The line decides only *when* a consumer sends a claim, so no delivery guarantee 
 attempt ignores the line, as do ``take_nowait`` and earlier releases.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from typing import Final

@@ -4,8 +4,6 @@ A purge or an import can rewind the counter while items remain, so the counter i
 above every key in the local replica, which keeps the order, and the write requires that they are still unused.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any, Final
 

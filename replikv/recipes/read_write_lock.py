@@ -1,7 +1,5 @@
 """A distributed read-write lock."""
 
-from __future__ import annotations
-
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Final
 

@@ -6,8 +6,6 @@ Each registration watches its key and recreates it if it is deleted, unless the 
 registration is listed again when the later one ends.
 """
 
-from __future__ import annotations
-
 import math
 import shlex
 from typing import Any, Final
@@ -101,7 +99,7 @@ class Registration:
                     return
             except LeaseExpiredError:
                 pass
-            except (EncodingError, QuotaExceededError, UnavailableError):
+            except EncodingError, QuotaExceededError, UnavailableError:
                 self.metadata = before
                 raise
         if self._lease:

@@ -1,7 +1,5 @@
 """A service registry: any process can look up a service's addresses, and the addresses of dead processes disappear."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import inspect

@@ -1,7 +1,5 @@
 """The Run class, which tells a job's function about the run that it is performing."""
 
-from __future__ import annotations
-
 import dataclasses
 import datetime
 import math

@@ -1,7 +1,5 @@
 """The Schedule class, with which an application declares and controls its recurring jobs."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import enum

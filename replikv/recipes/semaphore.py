@@ -1,7 +1,5 @@
 """A distributed semaphore."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from replikv import Store

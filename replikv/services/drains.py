@@ -9,8 +9,6 @@ only in a transaction that finds no record. A process of 0.6.0 or earlier create
 place, because deleting it again would start an endless exchange of writes.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Final, NamedTuple
 

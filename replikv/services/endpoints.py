@@ -1,7 +1,5 @@
 """Recognizes endpoints, which are stored as ``services/SERVICE/ADDRESS`` keys in a registry's store."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

@@ -13,8 +13,6 @@ reach back to an older snapshot.
 This module does no I/O.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from pathlib import Path

@@ -8,8 +8,6 @@ A one-off backup is readable only by its owner, and a crash leaves at most a ``*
 Taking it does not block the event loop, but keeps the old values of changed keys in memory until it finishes.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """The storage interface. A storage persists writes in order and stores snapshots. Any call may block."""
 
-from __future__ import annotations
-
 import abc
 import contextlib
 import uuid

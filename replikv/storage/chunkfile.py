@@ -8,8 +8,6 @@ written a megabyte at a time, and checksums are computed without releasing the G
 make a large snapshot take a minute in a busy process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import struct
 import zlib

@@ -18,8 +18,6 @@ since been replaced. It then waits, or stops with WrongClusterError.
 On Windows, an old log segment or snapshot that another program has open is deleted later.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import os

@@ -17,8 +17,6 @@ Peers, workers and offline commands run the check before opening the log, except
 - has no control socket inside the directory, or has one under a name that the new process does not know.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

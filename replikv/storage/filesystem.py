@@ -6,8 +6,6 @@ durable. Every OSError is converted to a ``StorageError`` that names the file an
 ``StorageFullError`` if the disk is full.
 """
 
-from __future__ import annotations
-
 import abc
 import errno
 import os
@@ -195,7 +193,7 @@ class OsFile(File):
         """Implement :meth:`File.is_at_path`."""
         try:
             return os.path.samestat(os.stat(self.path), os.fstat(self._descriptor))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return False
         except OSError:
             return True
@@ -268,7 +266,7 @@ class OsFileSystem(FileSystem):
         """Implement :meth:`FileSystem.exists`. This does not need a file descriptor."""
         try:
             os.stat(path)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return False
         except OSError:
             pass

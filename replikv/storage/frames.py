@@ -33,8 +33,6 @@ checksumming the whole frame. A reader puts the displaced bytes back in place of
 the layout.
 """
 
-from __future__ import annotations
-
 import enum
 import struct
 import zlib

@@ -11,8 +11,6 @@ which release 0.2.0 neither reads nor writes, so a cluster without a label count
 *Numbering.* A new epoch starts above every revision that an earlier epoch may have used.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import re

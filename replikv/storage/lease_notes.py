@@ -21,8 +21,6 @@ peer with its own directory, the hash includes the peer's incarnation, a random 
 reinitialized. A worker gets a new incarnation at every startup, so the ``origin`` file identifies its cluster instead.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools

@@ -1,7 +1,5 @@
 """Destinations for continuous backups: a directory, or any URL that fsspec can open."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import os

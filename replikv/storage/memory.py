@@ -1,7 +1,5 @@
 """In-memory storage for a peer without a data directory. Its contents are lost when the process exits."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Callable, Iterator, Sequence

@@ -4,8 +4,6 @@ The file is written last, once everything else is durable. If it is later lost, 
 (see ``assembly``).
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

@@ -14,8 +14,6 @@ The directory's owner may rename or replace entries at any time. Only entries th
 therefore changed, through descriptors and without following symbolic links.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

@@ -1,7 +1,5 @@
 """The typed records that make up a write-ahead log frame's payload. Each is length-prefixed so readers can skip it."""
 
-from __future__ import annotations
-
 import enum
 import struct
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Implements the subset of the file system interface that backups need, using fsspec. Writes must be sequential."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -4,8 +4,6 @@
 modifies the log.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from dataclasses import dataclass
 from pathlib import Path

@@ -5,8 +5,6 @@ header, or whose size differs from the size in its header, is therefore damaged 
 started only after all earlier frames are synced, so only the last segment can contain a torn frame.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import re

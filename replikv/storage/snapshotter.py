@@ -4,8 +4,6 @@ A snapshot with its final name is therefore never torn, and any error in it indi
 the layout.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import re

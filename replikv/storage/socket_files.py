@@ -12,8 +12,6 @@ proves that it knows the token before anything else is sent::
 Each field has 64 hexadecimal digits. The token itself is never sent.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hmac
 import json

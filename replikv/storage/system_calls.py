@@ -16,8 +16,6 @@ macOS and Windows are supported for development only:
 See ``docs/disks.md`` for what replikv requires of a disk.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

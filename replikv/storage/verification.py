@@ -7,8 +7,6 @@ It also checks more. A starting peer checks its log, its ``meta`` file and the h
 of that snapshot is checked when it is read, but only this module checks older snapshots.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Iterator

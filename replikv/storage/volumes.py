@@ -1,7 +1,5 @@
 """Inspects the file system that a directory is on: how full it is, and whether it outlives a container."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil
@@ -41,7 +39,7 @@ def may_be_ephemeral(directory: Path) -> bool:
     """Return whether a directory is in memory or on a container's root file system. If in doubt, return True."""
     try:
         mount_point, kind = _mount_of(directory)
-    except (OSError, LookupError):
+    except OSError, LookupError:
         return True
     # No marker is common to all container runtimes, so recognize a host instead: systemd has booted it from a disk.
     is_container_root = mount_point == b"/" and (b"overlay" in kind or not os.path.isdir("/run/systemd/system"))

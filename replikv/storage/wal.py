@@ -6,8 +6,6 @@ The ``records`` module encodes frame contents. ``frames`` encodes the frames and
 ``segments`` creates the files, and ``replay`` reads the log at startup.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

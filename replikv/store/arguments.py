@@ -1,7 +1,5 @@
 """Argument validation, and the errors for commands that the state machine rejected."""
 
-from __future__ import annotations
-
 import reprlib
 from collections.abc import Iterable, Mapping
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The changes that a watch yields."""
 
-from __future__ import annotations
-
 import dataclasses
 from dataclasses import dataclass
 from typing import Any, Literal, TypeAlias

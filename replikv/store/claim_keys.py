@@ -1,7 +1,5 @@
 """Distinguishes the keys of locks and other claims from the application's keys."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -4,8 +4,6 @@ Invariant: keys are deleted by name, after they have been examined. A range dele
 acquired in the meantime, and give it a second holder.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Awaitable, Callable
 from typing import Final

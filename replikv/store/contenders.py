@@ -18,8 +18,6 @@ holder. The body of a ``store.lease`` block is cancelled before the cluster expi
 process was paused. Where that is not enough, use the token: see :attr:`Claim.fence`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import sys

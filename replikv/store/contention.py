@@ -7,8 +7,6 @@ The queues only save work: isolation comes from the comparisons in each command.
 and waits only for the cluster while it has the turn, so there can be no deadlock.
 """
 
-from __future__ import annotations
-
 from typing import Self, TypeAlias
 
 import trio

@@ -1,7 +1,5 @@
 """Encodes the values of writes: plain data for any key, and a field's own type for a bound setting."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The ``Entry`` of a key, and the ``ABSENT`` sentinel for a missing key."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ all replikv releases must compare values identically. Such values are compared h
 proposed.
 """
 
-from __future__ import annotations
-
 import decimal
 import math
 from typing import Any, Final

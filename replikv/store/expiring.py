@@ -4,8 +4,6 @@ From command version 5, such a write is one command. While a member lacks that v
 with the write, and revoked if the write does not use it. Those commands share one deadline.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Writes that are proposed right behind the grant of their lease, so that both share a consensus round."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 
 from replikv.errors import LeaseExistsError, OutcomeUnknownError, ReplikvError, UnavailableError

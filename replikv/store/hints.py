@@ -4,8 +4,6 @@ The names still appear missing to ``hasattr``, ``dir`` and type checkers. They a
 in Python 3.11, defining ``__getattr__`` slows down every attribute access on the class, and therefore every map read.
 """
 
-from __future__ import annotations
-
 from abc import ABCMeta
 from collections.abc import Iterable
 from typing import Final, NoReturn

@@ -7,8 +7,6 @@ that it lost the leadership (see docs/locks.md). A candidate that loses its key 
 leader that loses its key raises LeaseExpiredError.
 """
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 from collections.abc import AsyncGenerator, Callable, Iterator

@@ -9,8 +9,6 @@ A *lazy* lease saves a consensus round. The holder chooses the ID, so the first 
 proposed right behind the grant. If the write overtakes the grant, or the grant is refused, the write changes nothing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import math
@@ -283,7 +281,7 @@ class Lease(ProcessLocal):
         self._gave_up, self._undo = False, None
         try:
             yield
-        except (trio.Cancelled, UnavailableError, OutcomeUnknownError):
+        except trio.Cancelled, UnavailableError, OutcomeUnknownError:
             self._gave_up, self._undo = True, undo
             raise
 

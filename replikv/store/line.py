@@ -5,8 +5,6 @@ the result of that scan, and bring it up to date from the history whenever they 
 of them stops waiting.
 """
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 import itertools

@@ -10,8 +10,6 @@ Stores, scopes, typed maps and recipes belong to a Cluster, and outlive its runs
 Both functions are in ``lowlevel/runs.py``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any

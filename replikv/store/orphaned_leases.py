@@ -3,8 +3,6 @@
 Leases that were recorded in the data directory by a member of an earlier cluster are never revoked.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial

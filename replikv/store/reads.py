@@ -1,7 +1,5 @@
 """Synchronous reads of the map. They are served from this process's replica, without I/O, and work in any thread."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
 from typing import Any

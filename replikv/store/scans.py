@@ -1,7 +1,5 @@
 """Reads of a range of keys at one revision. They work in any thread (see ``seqlock.py``)."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 

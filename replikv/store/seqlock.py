@@ -10,8 +10,6 @@ A reader inside such a handler cannot wait for the write to finish, and raising 
 therefore takes a slower path, which reads the map as it was before the write.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Final, TypeVar

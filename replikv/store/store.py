@@ -1,7 +1,5 @@
 """The public interface of the replicated map."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import struct

@@ -4,8 +4,6 @@ The replica knows a key's lease, but only the leader knows that lease's deadline
 the lease that this replica shows, and a read barrier then reveals whether that was the right lease to ask about.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import trio

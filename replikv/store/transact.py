@@ -7,8 +7,6 @@ local replica applies the conflicting change before the result arrives, so the n
 of one peer that conflict with each other retry one at a time (``contention.py``).
 """
 
-from __future__ import annotations
-
 import bisect
 import heapq
 import inspect

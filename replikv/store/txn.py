@@ -1,7 +1,5 @@
 """etcd-style transactions: a list of comparisons, operations to run if they all hold, and operations to run if not."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The views that ``keys()``, ``items()``, ``values()`` and ``entries()`` return in every API."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import itertools

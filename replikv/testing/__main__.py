@@ -5,8 +5,6 @@
 - ``check-trace``: check a Raft trace against etcd's specification
 """
 
-from __future__ import annotations
-
 import argparse
 import collections
 import contextlib

@@ -1,7 +1,5 @@
 """Gives the application's own Cluster objects a fresh in-memory cluster for the duration of a test."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Any, TypeAlias

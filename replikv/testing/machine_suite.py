@@ -16,8 +16,6 @@ commands exercise, so provide plenty, including commands that your state machine
 
 # ruff: noqa: SIM300 - assertions read expected == actual
 
-from __future__ import annotations
-
 import abc
 import hashlib
 import importlib.util

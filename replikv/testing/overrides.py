@@ -1,7 +1,5 @@
 """Temporarily changes the fields of a settings object in a test."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar, cast
 

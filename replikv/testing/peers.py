@@ -11,8 +11,6 @@
 With pytest, use the ``replikv_cluster`` fixture to get these peers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

@@ -18,8 +18,6 @@ travel ``backward``. To cut one direction between two peers completely, drop ``f
 ``backward`` in the receiver's.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import dataclasses
@@ -369,7 +367,7 @@ class TcpProxy:
             with pair.over:
                 await (self._connect(pair) if self._is_serving else self._hold(pair))
                 pair.close()
-        except* (trio.BrokenResourceError, trio.ClosedResourceError):  # one end closed, so close the other
+        except* trio.BrokenResourceError, trio.ClosedResourceError:  # one end closed, so close the other
             pass
         finally:
             self._pairs.pop(pair, None)
@@ -408,7 +406,7 @@ class TcpProxy:
             while data is None or data:
                 try:
                     data = bytes(await source.receive_some(CHUNK_BYTES))
-                except (trio.BrokenResourceError, trio.ClosedResourceError):
+                except trio.BrokenResourceError, trio.ClosedResourceError:
                     await send.send((trio.current_time(), None))
                     return
                 await send.send((trio.current_time(), data))

@@ -5,8 +5,6 @@ imported only when a test uses a fixture. For the same reason, the module has to
 hooks use ``hookwrapper=True``, because pluggy 1.0 (Debian 12) does not accept ``wrapper=True``.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 from collections.abc import AsyncIterator, Generator, Iterator
@@ -46,7 +44,7 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> Iterator[None]
 
 
 @pytest.hookimpl(hookwrapper=True)
-def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any]:
     """Explain why a test that was written for asyncio has failed on trio."""
     outcome = yield
     on_trio = getattr(getattr(item, "callspec", None), "params", {}).get("anyio_backend") == "trio"

@@ -17,8 +17,6 @@ choices come from the given random number generator and no real files are used, 
 and each call takes microseconds.
 """
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import errno

@@ -12,8 +12,6 @@ The suites are meant for developing replikv's own backends, since Cluster does n
 same directory. The design follows openraft's ``Suite``.
 """
 
-from __future__ import annotations
-
 import abc
 import contextlib
 import dataclasses

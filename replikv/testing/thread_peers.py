@@ -10,8 +10,6 @@
 for other threads.
 """
 
-from __future__ import annotations
-
 import abc
 import contextlib
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping

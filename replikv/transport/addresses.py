@@ -1,7 +1,5 @@
 """Parses peer addresses of the form ``host:port``, where an IPv6 host is enclosed in brackets."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from typing import Final, NamedTuple

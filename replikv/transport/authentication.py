@@ -14,8 +14,6 @@ The frame keys, one per direction, are derived in the same way. Unlike with TLS,
 authenticated, so an attacker can truncate one. The reader detects this because it knows how much data to expect.
 """
 
-from __future__ import annotations
-
 import enum
 import hashlib
 import hmac

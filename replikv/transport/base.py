@@ -5,8 +5,6 @@ retransmits lost messages. A transport never blocks its caller, and a slow peer 
 Each peer's queue has a size limit in bytes. An empty frame is valid, and is delivered like any other.
 """
 
-from __future__ import annotations
-
 import abc
 import dataclasses
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Binds a peer's listen address, explains bind errors, and checks whether other hosts can reach the address."""
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import socket

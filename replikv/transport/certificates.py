@@ -1,7 +1,5 @@
 """Certificate expiry warnings. Peers reject connections that present an expired certificate."""
 
-from __future__ import annotations
-
 import ssl
 import time
 from collections.abc import Mapping

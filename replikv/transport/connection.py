@@ -1,7 +1,5 @@
 """A TCP connection between two peers, including TLS and the handshake, and a channel built on top of it."""
 
-from __future__ import annotations
-
 import errno
 import math
 import os

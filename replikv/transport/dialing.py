@@ -1,7 +1,5 @@
 """Resolves host names and opens TCP connections."""
 
-from __future__ import annotations
-
 import socket
 import weakref
 from typing import Any, Final, TypeAlias

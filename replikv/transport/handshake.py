@@ -17,8 +17,6 @@ one.
 No other module sees data from a peer that has not been admitted. See ``docs/format.md`` for the layout.
 """
 
-from __future__ import annotations
-
 import abc
 import io
 from collections.abc import Callable

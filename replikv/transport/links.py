@@ -4,8 +4,6 @@ A transport keeps one *link* (an outbound connection) per remote peer. The link 
 peer has an address.
 """
 
-from __future__ import annotations
-
 import abc
 import random
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """An in-process transport that uses no sockets. Tests use it with trio's clocks and to inject faults."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools
@@ -494,7 +492,7 @@ async def _serve_and_close(serve: Callable[[], Awaitable[None]], channel: Channe
     """Run ``serve`` until it returns or the channel breaks, then close the channel."""
     try:
         await serve()
-    except (trio.BrokenResourceError, trio.ClosedResourceError, trio.EndOfChannel):
+    except trio.BrokenResourceError, trio.ClosedResourceError, trio.EndOfChannel:
         pass
     finally:
         await channel.aclose()
@@ -562,7 +560,7 @@ class _MemoryChannel(Channel):
         self._check()
         try:
             frame = await self._incoming.receive()
-        except (trio.EndOfChannel, trio.ClosedResourceError):
+        except trio.EndOfChannel, trio.ClosedResourceError:
             self._check()
             raise
         if len(frame) > self._frame_bytes_max:

@@ -1,7 +1,5 @@
 """Optional socket options. A socket works without them, so an option that is missing or rejected is skipped."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 

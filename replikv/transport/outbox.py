@@ -1,7 +1,5 @@
 """The outgoing frame queue for one peer. It has a size limit in bytes, and batches frames into a single send."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Final

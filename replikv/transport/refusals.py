@@ -10,8 +10,6 @@ An unquoted name that spells out the sentence of another refusal is ambiguous, a
 refusal's advice.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 from dataclasses import dataclass

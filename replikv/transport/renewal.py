@@ -1,7 +1,5 @@
 """Follows the renewal of certificates: reloads this peer's files, and tracks when each member's certificate expires."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

@@ -1,7 +1,5 @@
 """Writes to trio sockets without triggering SIGPIPE. See ``replikv/process/sigpipe.py`` for the rationale."""
 
-from __future__ import annotations
-
 import errno
 import socket
 

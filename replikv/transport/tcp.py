@@ -1,7 +1,5 @@
 """The TCP transport. Each peer dials the others to send frames, and opens a separate connection for each channel."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

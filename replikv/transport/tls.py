@@ -5,8 +5,6 @@ task to be scheduled. After a failed handshake, the caller also sends the TLS al
 that the remote peer learns the reason.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import re

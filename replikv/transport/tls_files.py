@@ -1,7 +1,5 @@
 """TLS credentials in files that are replaced at run time, and the environment variables that name those files."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import ssl

@@ -1,7 +1,5 @@
 """Encodes and decodes frames, without I/O. A frame is a four-byte length followed by that many opaque bytes."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from typing import Final

@@ -38,8 +38,6 @@ Entering values:
   current value has left, and an earlier permanent value as permanent.
 """
 
-from __future__ import annotations
-
 try:
     from replikv.web.access import Access
     from replikv.web.app import status_page

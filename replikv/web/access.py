@@ -1,7 +1,5 @@
 """Decides what a request may do, based on the application's ``authorize`` callback and the token."""
 
-from __future__ import annotations
-
 import dataclasses
 import hmac
 from typing import Final

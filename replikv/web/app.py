@@ -1,7 +1,5 @@
 """The dashboard's ASGI application, which checks every request before it reaches a route."""
 
-from __future__ import annotations
-
 import inspect
 import os
 from collections.abc import Awaitable, Callable, Collection

@@ -1,7 +1,5 @@
 """Serves the dashboard's static files, which may be inside a zip archive along with the package."""
 
-from __future__ import annotations
-
 import hashlib
 import importlib.resources
 from typing import Final

@@ -1,7 +1,5 @@
 """Serves the dashboard from a Django project, under WSGI or ASGI. It requires the ``django`` extra."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable

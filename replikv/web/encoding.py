@@ -3,8 +3,6 @@
 Values travel as JSON-encoded strings, because JavaScript numbers would alter them: 1.0 would become 1.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any, Final, NoReturn
 

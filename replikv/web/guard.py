@@ -9,8 +9,6 @@
 4. The dashboard loads no external resources, runs no inline scripts, and cannot be embedded in another page.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Connects the dashboard to its peer, either in this process or through a control socket."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The dashboard's GET endpoints. They block, so each request runs in a worker thread."""
 
-from __future__ import annotations
-
 import json
 import math
 import threading

@@ -1,7 +1,5 @@
 """The dashboard's URLs: the static files and the JSON API that they use."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

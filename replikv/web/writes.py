@@ -1,7 +1,5 @@
 """The dashboard's POST endpoints. They block, so each request runs in a worker thread."""
 
-from __future__ import annotations
-
 from typing import Any, TypeVar
 
 from starlette.responses import Response

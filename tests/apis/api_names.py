@@ -1,7 +1,5 @@
 """The classes of the faces and their public names, as the generator knows them."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Every public call of ``replikv.aio``, once at least, as cases for tests."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

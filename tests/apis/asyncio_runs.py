@@ -1,7 +1,5 @@
 """Runs tests of ``replikv.aio``. What asyncio would only log is an error here."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -4,8 +4,6 @@ Each joins the cluster of the test, and prints a line when the test may send its
 signal to another process, so there the program raises it in a separate thread, as the console does for Ctrl-C.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 import threading

@@ -1,7 +1,5 @@
 """The feature flag service that test_fastapi.py runs as three uvicorn processes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from typing import Annotated, Any

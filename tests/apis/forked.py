@@ -1,7 +1,5 @@
 """Programs that fork while a cluster is open: ``python forked.py API PROGRAM``. See test_forked_apis.py."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import faulthandler

@@ -1,7 +1,5 @@
 """Every use of a mutable mapping, as steps whose results can be compared with those of a dict."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, ItemsView, Iterator, KeysView, ValuesView
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The async context managers of ``replikv.aio`` follow asyncio's rules for cancellation and exceptions."""
 
-from __future__ import annotations
-
 import asyncio
 import traceback
 from collections.abc import Callable

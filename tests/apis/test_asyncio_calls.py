@@ -1,7 +1,5 @@
 """Every public call of ``replikv.aio`` works in an asyncio program."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A ``replikv.aio`` call can be cancelled at any point, and cleans up as it does on trio."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import threading

@@ -1,7 +1,5 @@
 """Starting, running and stopping a cluster in an asyncio program."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

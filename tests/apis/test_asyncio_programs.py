@@ -1,7 +1,5 @@
 """A trio program works on asyncio after changing only its imports and its event loop."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

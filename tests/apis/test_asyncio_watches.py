@@ -1,7 +1,5 @@
 """Watches and subscriptions of ``replikv.aio``."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import dataclasses

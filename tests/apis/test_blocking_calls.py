@@ -1,7 +1,5 @@
 """Every method of ``replikv.blocking`` behaves like its trio counterpart."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """Threaded programs exit cleanly on Ctrl-C at any point, on a signal, and if they never close their cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The map of ``replikv.blocking`` is a MutableMapping that behaves like a dict."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import json

@@ -1,8 +1,6 @@
 """Many threads share one ``replikv.blocking`` cluster: calls, context managers, timeouts and callbacks."""
 # ruff: noqa: PT012  # a whole block raises
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import itertools

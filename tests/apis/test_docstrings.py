@@ -1,7 +1,5 @@
 """The asyncio and threads APIs have complete docstrings that are correct for each API."""
 
-from __future__ import annotations
-
 import ast
 import dataclasses
 import doctest

@@ -1,7 +1,5 @@
 """``sys.exit()`` in a callback behaves as it would in any other task or thread, and is logged."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import queue

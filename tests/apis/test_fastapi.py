@@ -1,7 +1,5 @@
 """A FastAPI service that runs as three uvicorn processes survives kills and restarts."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Forked children of asyncio and threaded programs."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Calling a method name from another library on a map raises an error that suggests the replikv equivalent."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import re

@@ -1,7 +1,5 @@
 """The asyncio and blocking APIs have the same names, arguments and defaults as the trio API."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import inspect

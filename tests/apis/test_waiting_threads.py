@@ -88,7 +88,7 @@ def test_stop_on_signal_escapes_a_loop_that_swallows_everything_but_exit_excepti
     with stop_on_signal():
         try:
             signal.raise_signal(signal.SIGTERM)
-        except (KeyboardInterrupt, SystemExit):
+        except KeyboardInterrupt, SystemExit:
             raise
         except BaseException as exc:
             caught.append(exc)

@@ -1,7 +1,5 @@
 """A program that cannot run a cluster, or imports the wrong API, gets an error that says what to do."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import select

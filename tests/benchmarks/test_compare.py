@@ -1,7 +1,5 @@
 """The comparison benchmark, run as a user would run it, but too briefly to measure speed."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

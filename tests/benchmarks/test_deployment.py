@@ -1,7 +1,5 @@
 """The benchmarks of the README's deployment, run too briefly to measure speed."""
 
-from __future__ import annotations
-
 import multiprocessing
 import shutil
 from pathlib import Path

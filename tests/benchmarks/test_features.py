@@ -1,7 +1,5 @@
 """The benchmark of each feature's cost, run as a user would run it, but too briefly to be accurate."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

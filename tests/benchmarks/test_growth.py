@@ -1,7 +1,5 @@
 """The growth, failover and tail latency benchmarks, run as a user would run them, but too briefly to measure speed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

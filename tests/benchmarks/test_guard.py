@@ -1,7 +1,5 @@
 """The regression guard for put throughput, which fails only if all of its attempts are too slow."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

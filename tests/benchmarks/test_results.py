@@ -1,7 +1,5 @@
 """How the results of benchmarks are printed and saved."""
 
-from __future__ import annotations
-
 import json
 
 from benchmarks.results import Curve, Point, Section

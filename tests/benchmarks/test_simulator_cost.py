@@ -1,7 +1,5 @@
 """The simulator benchmark, run as a user would run it, but with one seed, which is too few to measure speed."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The benchmark of imports, worker starts and snapshots."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks.children import ChildFailedError

@@ -1,7 +1,5 @@
 """SVG charts of benchmark results."""
 
-from __future__ import annotations
-
 import xml.etree.ElementTree as ElementTree
 
 from benchmarks.results import Bars, Curve, Point

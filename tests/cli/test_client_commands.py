@@ -1,7 +1,5 @@
 """The CLI commands that talk to a running peer: their effects, output and exit codes. All tests share one peer."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

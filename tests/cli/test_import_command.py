@@ -1,7 +1,5 @@
 """``replikv import`` turns files from other programs into the expected keys, or explains why it cannot."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import io

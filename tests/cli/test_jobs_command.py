@@ -1,7 +1,5 @@
 """The ``replikv jobs`` command, against a peer that runs real jobs."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import json

@@ -1,7 +1,5 @@
 """CLI commands neither lose text nor crash in locales that cannot represent every character."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Commands with platform-specific implementations give the same guarantees on every operating system."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import subprocess

@@ -1,8 +1,6 @@
 """``replikv recover``: it prints what it will do and what may be lost, asks for confirmation, and prints the next
 steps."""
 
-from __future__ import annotations
-
 import io
 import os
 import subprocess

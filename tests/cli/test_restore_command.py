@@ -1,7 +1,5 @@
 """``replikv restore``, ``export`` and ``import``: their output is accurate, and each error is one sentence."""
 
-from __future__ import annotations
-
 import io
 import json
 import subprocess

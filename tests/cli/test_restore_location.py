@@ -1,7 +1,5 @@
 """``replikv restore --location`` goes back to a chosen backup."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """Lists and paths in the arguments of ``replikv run`` and ``replikv import``, and errors that keep passwords secret."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

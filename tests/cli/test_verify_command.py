@@ -1,7 +1,5 @@
 """``replikv verify`` describes a data directory, explains any corruption, and changes nothing."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import zlib

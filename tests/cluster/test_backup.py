@@ -1,7 +1,5 @@
 """A backup of a running cluster, taken by any of its peers."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

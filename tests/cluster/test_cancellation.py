@@ -2,8 +2,6 @@
 once. Neither blocks the peer.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """``backup=``: the cluster keeps its backup location up to date, and a new cluster restores from it."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import uuid

@@ -1,8 +1,6 @@
 """Members with different limits: during a change of the settings, and after a limit was lowered below the size of
 stored data."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from pathlib import Path

@@ -2,8 +2,6 @@
 alarms.
 """
 
-from __future__ import annotations
-
 import ctypes
 import dataclasses
 import random

@@ -1,7 +1,5 @@
 """Every awaitable call is cancelled at each of its checkpoints, and at each scheduler step of the other tasks."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path

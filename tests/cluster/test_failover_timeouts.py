@@ -3,8 +3,6 @@
 ``pytest -n0 -s -m long tests/cluster/test_failover_timeouts.py`` prints the figures on that page.
 """
 
-from __future__ import annotations
-
 import random
 import statistics
 

@@ -2,8 +2,6 @@
 call hangs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 

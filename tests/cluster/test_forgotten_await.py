@@ -4,8 +4,6 @@ That requires native coroutine functions. A custom awaitable could raise an erro
 would be invisible to ``inspect.iscoroutinefunction`` and to trio's view of what a task is waiting for.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A peer with a full or hanging disk acknowledges nothing. The cluster continues with another leader."""
 
-from __future__ import annotations
-
 import functools
 import os
 import threading

@@ -1,7 +1,5 @@
 """Peers and workers start on a full disk, serve reads, name the disk when a write fails, and recover."""
 
-from __future__ import annotations
-
 import dataclasses
 import errno
 import os

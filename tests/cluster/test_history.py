@@ -1,7 +1,5 @@
 """History is compacted by age according to the leader's clock, and all replicas agree on the result."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from support.clusters import Peers, peer_of, running

@@ -4,8 +4,6 @@ A decoder must return what was sent or raise its one designated error, within bo
 uses a few hundred inputs for each decoder, and the long run 200,000.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import itertools

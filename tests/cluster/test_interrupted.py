@@ -1,7 +1,5 @@
 """Ctrl-C raises KeyboardInterrupt only in the application's tasks, never in replikv's."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import sys

@@ -1,7 +1,5 @@
 """``cluster.leading``: one process leads at a time, in order of arrival, and each gets a greater fencing token."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from typing import Any

@@ -1,7 +1,5 @@
 """``Settings.lease_reads``: linearizable reads without a round trip, as long as no other peer can lead."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections import Counter
 

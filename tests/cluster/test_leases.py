@@ -1,7 +1,5 @@
 """Leases in a running cluster: any leader renews them, holders stop in time, and only the leader expires them."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import random
@@ -316,7 +314,7 @@ async def test_holders_of_a_leased_key_never_overlap(autojump_clock: trio.abc.Cl
                         await trio.sleep(chance.uniform(0.1, 6.0))
                     finally:
                         holding.discard(id_of(cluster))
-            except (LeaseExpiredError, TimeoutError):
+            except LeaseExpiredError, TimeoutError:
                 continue
 
     async with running("abc", seed=seed, request_timeout_s=4.0) as peers:

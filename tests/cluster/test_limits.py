@@ -2,8 +2,6 @@
 state always succeed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 

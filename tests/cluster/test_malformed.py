@@ -1,7 +1,5 @@
 """Invalid messages from a faulty peer or a different version are dropped, and never stop a peer."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from support.clusters import id_of, peer_of, running

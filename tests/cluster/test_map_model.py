@@ -2,8 +2,6 @@
 leaders and peers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """A killed process leaves locks and leases behind. They are revoked as soon as it restarts."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Any peer can determine the final outcome of a command that got no response, even after a restart."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """One map on every peer: elections, writes and reads by any peer, back-pressure, and a cluster of one."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 import trio.testing

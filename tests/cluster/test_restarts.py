@@ -1,7 +1,5 @@
 """What local reads return right after a start, following a graceful shutdown or a crash."""
 
-from __future__ import annotations
-
 import functools
 import time
 from collections.abc import Iterable, Iterator

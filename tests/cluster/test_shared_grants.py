@@ -1,7 +1,5 @@
 """A lease's grant shares a consensus round with the first write that uses it, and leaves nothing behind on failure."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Snapshots for followers that have fallen behind, and the leader's compaction of the history."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from support.clusters import Peers, id_of, membership_of, open_sessions, peer_of, running

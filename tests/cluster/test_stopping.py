@@ -2,8 +2,6 @@
 
 # ruff: noqa: PT012  # a whole block raises
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack

@@ -1,7 +1,5 @@
 """Peers and the application use separate threads."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Concurrent transactions on several peers are serializable, and each finishes within its timeout."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 
@@ -318,5 +316,5 @@ async def _client(recorder: Recorder, peers: Peers, seed: int) -> None:
                 with recorder.call(name, "txn", value=asked) as op:
                     seen = await store.transact(_move, left, right, value)
                     op.ok({"succeeded": True, "reads": seen})
-        except (UnavailableError, OutcomeUnknownError):
+        except UnavailableError, OutcomeUnknownError:
             pass

@@ -1,7 +1,5 @@
 """Leadership transfers, on request and when the leader shuts down."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from support.clusters import Peers, id_of, running

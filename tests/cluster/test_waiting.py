@@ -1,7 +1,5 @@
 """A peer that is waiting for other members logs that, without any configuration."""
 
-from __future__ import annotations
-
 import pytest
 import structlog.testing
 import trio

@@ -1,7 +1,5 @@
 """A worker that starts without a quorum. test_every_state.py checks each public operation in one."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 from functools import partial

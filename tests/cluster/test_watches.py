@@ -1,7 +1,5 @@
 """Watches on whole clusters: a watcher gets every change once and in order, whatever happens to the peers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

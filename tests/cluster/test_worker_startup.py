@@ -1,7 +1,5 @@
 """How a starting worker gets the map, and how much of it each process holds."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -1,7 +1,5 @@
 """Several processes on one host that use the same arguments: ``workers=True``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

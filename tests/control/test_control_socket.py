@@ -1,7 +1,5 @@
 """The control socket of a running peer: its calls, and how it handles slow, broken and unauthorized clients."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

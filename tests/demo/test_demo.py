@@ -1,7 +1,5 @@
 """The command ``replikv demo``, run as a user runs it."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Free ports for tests, examples and the demo, many of which run at the same time."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

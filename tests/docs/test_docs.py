@@ -1,7 +1,5 @@
 """The code in the manual works. ``support.pages`` describes how each kind of block is run."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import inspect

@@ -1,7 +1,5 @@
 """The examples exit on their own and print the expected lines."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The manual is complete, and the code refers only to pages that exist."""
 
-from __future__ import annotations
-
 import importlib
 import re
 

@@ -3,8 +3,6 @@
 ``pytest -n0 -s -m long tests/docs/test_production.py`` prints how often a partitioned leader aborts a healthy run.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 

@@ -1,7 +1,5 @@
 """Statements in the manual's prose that its code blocks do not demonstrate."""
 
-from __future__ import annotations
-
 import dataclasses
 import pydoc
 import re

@@ -1,7 +1,5 @@
 """The README's commands, and the links in all pages. tests/multiprocess/test_shop.py runs the README's programs."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Every guarantee has a test, and the tests and planted bugs that the documentation names exist."""
 
-from __future__ import annotations
-
 import re
 
 from support.pages import ROOT, blocks_of

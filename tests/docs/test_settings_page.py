@@ -1,7 +1,5 @@
 """docs/settings.md gives the same defaults and units as the code, and the API reference explains every setting."""
 
-from __future__ import annotations
-
 import ast
 import dataclasses
 import inspect

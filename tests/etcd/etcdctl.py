@@ -15,8 +15,6 @@ Empty lines do not count. ``<<<`` gives the next word to standard input, with ``
 ended when they have printed what is expected.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import re

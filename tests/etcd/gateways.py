@@ -1,7 +1,5 @@
 """A client of a gateway's services, without sockets."""
 
-from __future__ import annotations
-
 import contextlib
 
 import trio

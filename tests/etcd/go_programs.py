@@ -1,7 +1,5 @@
 """Programs in Go, built without a network, from Debian's packages golang-etcd-server-dev and golang-google-grpc-dev."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

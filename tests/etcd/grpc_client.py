@@ -1,7 +1,5 @@
 """A gRPC client for tests, on the h2 package, and a listener in memory."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import urllib.parse

@@ -1,7 +1,5 @@
 """Clients of the JSON API: one on a socket, and one on a stream of trio."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import http.client

@@ -1,7 +1,5 @@
 """Servers in processes of their own: a peer with a gateway, and etcd itself."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The gateway and a real etcd give the same responses, including revisions, to the same JSON API calls."""
 
-from __future__ import annotations
-
 import json
 import shutil
 

@@ -1,7 +1,5 @@
 """etcd's official Go client, run against both a gateway and a real etcd."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

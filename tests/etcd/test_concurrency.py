@@ -1,7 +1,5 @@
 """Locks and elections that are shared between etcd clients and Python processes."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from gateways import connected

@@ -1,7 +1,5 @@
 """Leases that etcd clients grant, renew and revoke through the gateway."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from gateways import connected

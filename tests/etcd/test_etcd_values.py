@@ -1,7 +1,5 @@
 """Values that are shared between etcd clients and Python."""
 
-from __future__ import annotations
-
 import datetime
 import decimal
 import math

@@ -1,7 +1,5 @@
 """etcdctl transcripts, run against both a gateway and a real etcd."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

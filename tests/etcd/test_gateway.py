@@ -1,7 +1,5 @@
 """The gateway as an application uses it: its context manager, its address, and its access restrictions."""
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 

@@ -1,7 +1,5 @@
 """Limits on the memory and connections that clients can tie up, their timeouts, and eviction, on each transport."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import ssl

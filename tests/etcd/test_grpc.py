@@ -1,7 +1,5 @@
 """gRPC calls: messages, status codes, deadlines and cancellation."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from grpc_client import GrpcClient, serving

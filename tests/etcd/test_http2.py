@@ -1,7 +1,5 @@
 """HTTP/2 connections: keep-alive, flow control, and protection against abusive clients."""
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 

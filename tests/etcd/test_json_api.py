@@ -1,7 +1,5 @@
 """The JSON API: connections, limits and rejected requests. ``test_as_etcd.py`` compares its responses with etcd's."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

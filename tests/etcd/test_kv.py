@@ -1,7 +1,5 @@
 """Range, put and transaction behaviour that the etcdctl tests do not cover."""
 
-from __future__ import annotations
-
 import itertools
 import operator
 

@@ -1,7 +1,5 @@
 """A transaction's reads are served from the local replica, so the size of a replicated result does not limit them."""
 
-from __future__ import annotations
-
 import base64
 import json
 

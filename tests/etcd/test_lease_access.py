@@ -1,7 +1,5 @@
 """Access to a lease follows from its keys, and no call reaches hidden keys."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """Protocol Buffers encoding of etcd's messages."""
 
-from __future__ import annotations
-
 import pytest
 from google.protobuf import descriptor_pool
 

@@ -1,7 +1,5 @@
 """Migrating data between a cluster and etcd with ``etcdctl make-mirror``, in both directions."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

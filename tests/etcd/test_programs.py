@@ -1,7 +1,5 @@
 """Unmodified programs that use etcd's JSON API: curl, tooz, and Debian's Patroni with PostgreSQL."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import importlib.util

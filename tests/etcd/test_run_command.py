@@ -1,7 +1,5 @@
 """``replikv run``: a standalone peer that serves etcd clients."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

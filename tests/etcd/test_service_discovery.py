@@ -1,7 +1,5 @@
 """Tests for examples/service_discovery, in which Python and Go clients discover servers through the map."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Gateway authentication: user names, passwords, tokens and per-user prefixes."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """Watch streams: IDs, progress notifications, filters, fragments and compaction."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from gateways import Client, connected

@@ -201,7 +201,7 @@ async def test_changing_a_field_runs_the_validators_that_depend_on_it(cluster):
     class Range(BaseModel):
         low: int = 1
         high: int = 2
-        inner: "Range | None" = None
+        inner: Range | None = None
 
         @pydantic.field_validator("high")
         @classmethod

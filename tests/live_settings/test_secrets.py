@@ -1,16 +1,14 @@
 """Which fields are secret, and that their values appear nowhere."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
-from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, TypeVar
+from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, TypeAliasType, TypeVar
 
 import pydantic
 import pytest
 from pydantic import BaseModel, Secret, SecretStr
 from support.clusters import running
-from typing_extensions import TypeAliasType, TypedDict
+from typing_extensions import TypedDict
 
 from replikv import Cluster, SchemaError
 from replikv.control.operations import Operations

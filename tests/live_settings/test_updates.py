@@ -491,7 +491,7 @@ class WithInit(Base):
 @dataclasses.dataclass
 class Unresolved:
     x: int = 0
-    _client: "Undefined" = None  # noqa: F821
+    _client: Undefined = None  # noqa: F821
 
 
 @pytest.mark.parametrize(

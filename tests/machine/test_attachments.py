@@ -1,7 +1,5 @@
 """Which keys are attached to which lease."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

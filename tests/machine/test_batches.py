@@ -1,7 +1,5 @@
 """Snapshots that store the map in batches, and keyspaces that share their objects."""
 
-from __future__ import annotations
-
 import itertools
 import tracemalloc
 from random import Random

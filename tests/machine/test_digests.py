@@ -1,7 +1,5 @@
 """The digest of a replica is a function of the log. It changes as soon as the state or a result differs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 

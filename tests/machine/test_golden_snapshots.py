@@ -4,8 +4,6 @@ A golden file holds a snapshot's chunks in hexadecimal, one per line. Run this m
 golden files. It never overwrites existing ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 

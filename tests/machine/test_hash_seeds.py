@@ -1,7 +1,5 @@
 """The hash of a str differs between processes. It must not affect results or snapshots."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -2,8 +2,6 @@
 
 # ruff: noqa: DTZ001  # naive datetimes are what is tested
 
-from __future__ import annotations
-
 import datetime
 import decimal
 import io

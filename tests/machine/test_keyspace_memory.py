@@ -1,7 +1,5 @@
 """Keys and changes use no more memory than docs/watches.md states and the limits assume."""
 
-from __future__ import annotations
-
 import gc
 import sys
 import tracemalloc

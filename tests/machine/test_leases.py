@@ -1,7 +1,5 @@
 """The effects of commands on leases and their attached keys. No record ever refers to a lease that does not exist."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st

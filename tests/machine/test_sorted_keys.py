@@ -1,7 +1,5 @@
 """SortedKeys compared with SortedList, using small blocks and pages that split and merge often."""
 
-from __future__ import annotations
-
 import gc
 import itertools
 import random

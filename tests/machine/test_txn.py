@@ -1,7 +1,5 @@
 """Transactions: their comparisons, effects, results and rejections."""
 
-from __future__ import annotations
-
 import decimal
 import itertools
 from collections.abc import Iterator, Mapping, Sequence

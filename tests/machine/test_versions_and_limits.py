@@ -1,7 +1,5 @@
 """Replicated cluster settings: versions never decrease, and limits change only through commands."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator
 

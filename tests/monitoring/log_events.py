@@ -1,7 +1,5 @@
 """Finds the events that replikv logs, in its code."""
 
-from __future__ import annotations
-
 import ast
 import functools
 import re

@@ -1,7 +1,5 @@
 """promtool evaluates the example alerts against the metrics of clusters that run under a virtual clock."""
 
-from __future__ import annotations
-
 import dataclasses
 import shutil
 import subprocess

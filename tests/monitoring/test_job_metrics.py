@@ -1,7 +1,5 @@
 """The Prometheus metrics about scheduled jobs."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -1,7 +1,5 @@
 """Each run of a job is an OpenTelemetry span. ``traced_jobs.py`` runs every job once on schedule and once manually."""
 
-from __future__ import annotations
-
 import datetime
 import json
 import subprocess

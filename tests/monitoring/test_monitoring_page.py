@@ -1,7 +1,5 @@
 """The pages on monitoring, log events and troubleshooting, and examples/monitoring, agree with the code."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """OpenTelemetry spans for writes to the map."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import signal

@@ -1,7 +1,5 @@
 """The metrics that ClusterCollector exports to Prometheus."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 It needs its own process, because OpenTelemetry's global tracer provider can be set only once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

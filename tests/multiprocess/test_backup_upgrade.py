@@ -56,7 +56,7 @@ def newest(location):
     """The keys in the newest backup. There is none at first, and it can be deleted before it is opened."""
     try:
         return read_backup(location / list_backups(location)[-1])[1].keyspace
-    except (IndexError, replikv.StorageError):
+    except IndexError, replikv.StorageError:
         return ()
 
 

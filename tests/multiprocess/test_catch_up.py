@@ -1,7 +1,5 @@
 """A follower that was down for longer than the log is retained catches up from a snapshot without delaying others."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

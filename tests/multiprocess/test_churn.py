@@ -1,7 +1,5 @@
 """Members join, are removed, killed, paused and moved, and return, in random order."""
 
-from __future__ import annotations
-
 import random
 import signal
 from pathlib import Path

@@ -5,8 +5,6 @@ commands and variables from the files. Each member gets its own port on 127.0.0.
 the directories, the backup location and the listen addresses are replaced.
 """
 
-from __future__ import annotations
-
 import configparser
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """The FastAPI and Django example projects work when a newcomer copies them and follows their READMEs."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

@@ -1,7 +1,5 @@
 """With more processes than voters, learners replace killed voters without an operator."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

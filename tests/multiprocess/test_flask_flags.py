@@ -1,7 +1,5 @@
 """A Flask application that runs as three gunicorn servers survives a kill, a reload and a stop."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """A simple script restarts, replaces and scales processes under load, waiting only for each peer to be ready."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A cluster grows and shrinks under load. Only operations of removed peers fail."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from pathlib import Path

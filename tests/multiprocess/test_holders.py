@@ -5,8 +5,6 @@ holder's token. In revision order, tokens must never decrease, which shows that 
 superseded.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import json

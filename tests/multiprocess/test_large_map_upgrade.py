@@ -1,7 +1,5 @@
 """Processes of the last release without command version 4 share a large map with current ones."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path

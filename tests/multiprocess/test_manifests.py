@@ -1,7 +1,5 @@
 """The manifests in examples/deploy, validated by a real Kubernetes API server and scheduler."""
 
-from __future__ import annotations
-
 import secrets
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Restarted in-memory peers rejoin automatically."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A paused process notices that time has passed, even with lease reads."""
 
-from __future__ import annotations
-
 import random
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Snapshots under load cause neither an election nor long pauses of the event loop."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The tests replace the port, move the data directory below the pod's own, and back up to a directory or not at all.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import signal

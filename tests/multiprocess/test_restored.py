@@ -1,7 +1,5 @@
 """A backup taken under load is restored as a new three-member cluster."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """All hosts of a cluster are replaced one by one, with new addresses, under client load."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

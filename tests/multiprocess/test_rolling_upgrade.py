@@ -1,7 +1,5 @@
 """Processes of each released commit are replaced one by one, under load."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Continuous backup to a real S3 server, SeaweedFS, from programs that are configured by their environment."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import json

@@ -1,7 +1,5 @@
 """The worker process examples under real servers, while workers are killed, replaced and reloaded."""
 
-from __future__ import annotations
-
 import contextlib
 import glob
 import json

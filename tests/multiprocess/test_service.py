@@ -1,7 +1,5 @@
 """The example service and the manual's deployment files as real processes, stopped the way a supervisor stops them."""
 
-from __future__ import annotations
-
 import functools
 import os
 import signal

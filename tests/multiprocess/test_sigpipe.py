@@ -2,8 +2,6 @@
 action.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import socket

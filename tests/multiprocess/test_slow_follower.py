@@ -1,7 +1,5 @@
 """The memory that a leader uses for a follower that reads nothing is bounded by the settings."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

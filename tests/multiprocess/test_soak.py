@@ -4,8 +4,6 @@
 per sample next to the peers' directories. Use ``--basetemp`` to choose the location.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

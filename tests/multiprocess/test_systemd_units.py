@@ -1,7 +1,5 @@
 """The systemd units in examples/deploy. The tests run the commands in shop.service as systemd would."""
 
-from __future__ import annotations
-
 import configparser
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Clusters with more peers than voters, with several in-memory peers in each process."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

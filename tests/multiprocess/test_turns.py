@@ -2,8 +2,6 @@
 fenced.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 import signal

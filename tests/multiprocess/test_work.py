@@ -2,8 +2,6 @@
 processes recorded.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Each file of a data directory is deleted in turn. Intact data stays accessible, and lost data is reported."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Quorum recovery: one survivor's data becomes a new cluster with a different id."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil
@@ -543,7 +541,7 @@ def attempt(directory: Path, filesystem: OsFileSystem) -> bool:
     try:
         with Recovery(directory, {"a": None}, settings=SETTINGS, filesystem=filesystem) as recovery:
             recovery.carry_out()
-    except (CrashError, StorageError):
+    except CrashError, StorageError:
         return False
     return True
 

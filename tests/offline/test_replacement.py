@@ -1,7 +1,5 @@
 """Replacing a data directory keeps the old data available, even if the replacement is interrupted."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Creating a new cluster from a backup or an export. It has all the data, and a different cluster id."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

@@ -5,8 +5,6 @@ The contract is written as classes with empty methods. A default of ``...`` matc
 declares an attribute.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A process does not import the tools and APIs that it does not use, and never imports in the peer's thread."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

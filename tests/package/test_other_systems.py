@@ -1,7 +1,5 @@
 """Peers, the demo and the simulator under the emulations of Windows and macOS in ``other_systems/``."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

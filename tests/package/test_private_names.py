@@ -3,8 +3,6 @@
 Prefer a public API. If there is none, give the name a fallback or a clear error, and add it to ``NAMES``.
 """
 
-from __future__ import annotations
-
 import ast
 import dataclasses
 import dis

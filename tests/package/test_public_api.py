@@ -1,7 +1,5 @@
 """The public names, and the layers of the package."""
 
-from __future__ import annotations
-
 import ast
 import functools
 import inspect

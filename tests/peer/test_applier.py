@@ -1,7 +1,5 @@
 """Committed entries are applied in time slices, in order and exactly once, and the applied index tracks the state."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """The settings that a leader proposes automatically: the versions that every member supports, and its own limits."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterable, Iterator, Mapping
 from random import Random

@@ -1,7 +1,5 @@
 """The divergence check: the replica that differs from the majority stops, and no other, whatever the network loses."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

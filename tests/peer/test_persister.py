@@ -1,7 +1,5 @@
 """Group commit: queued writes become durable together and in order, and a failed write is never acknowledged."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

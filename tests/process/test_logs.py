@@ -1,7 +1,5 @@
 """Log lines: where they are written, how they are formatted, and how duplicates are rate-limited."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

@@ -1,7 +1,5 @@
 """Stop signals run their handlers on every operating system."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

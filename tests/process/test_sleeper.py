@@ -1,7 +1,5 @@
 """A sleeping task receives one result, or is cancelled, but never both."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Changes of the members written down as words: v4 = add voter 4, l = add learner, r = remove, u = update."""
 
-from __future__ import annotations
-
 from network import Network
 
 from replikv.raft.entries import Entry, EntryKind

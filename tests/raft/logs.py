@@ -1,7 +1,5 @@
 """Logs written down as in etcd-io/raft's tests: the terms of consecutive entries."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from replikv.raft.entries import Entry, SnapshotMetadata

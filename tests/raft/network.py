@@ -6,8 +6,6 @@ The disk of a peer is instant: what it has to persist is durable before its next
 A peer has the options in ``SHIPPED``. A test that needs one of them disabled passes it, and says why.
 """
 
-from __future__ import annotations
-
 import collections
 from collections.abc import Iterable, Iterator, Mapping
 from random import Random

@@ -1,7 +1,5 @@
 """What a storm runs: a process with a core, a disk and a state machine that lag behind it, and what a crash leaves."""
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import hashlib

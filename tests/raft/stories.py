@@ -20,8 +20,6 @@ unless the story disables one.
     state | log N | progress N | members N
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable
 from random import Random

@@ -8,8 +8,6 @@ has to elect, commit and agree again.
 ``python tests/raft/storms.py SEED [STEPS]`` runs one of them, and tells its last steps.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import sys

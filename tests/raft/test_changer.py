@@ -6,8 +6,6 @@ progress of its members: the next index, followed by L for a learner. A new memb
 etcd, the last index, which grows by one per command), and an existing member keeps its own.
 """
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

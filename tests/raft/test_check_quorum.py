@@ -4,8 +4,6 @@ A leader that does not hear from a majority steps down, and a node that has rece
 requests. The cases come from etcd-io/raft's raft_test, whose nodes a, b and c are 1, 2 and 3 here.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

@@ -1,7 +1,5 @@
 """When entries are committed (paper 5.3, 5.4.2; thesis 4.3). Most cases come from etcd-io/raft's raft_test."""
 
-from __future__ import annotations
-
 import pytest
 from logs import terms
 from network import FRESH, Network, Peer, net, voters

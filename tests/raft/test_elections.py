@@ -1,7 +1,5 @@
 """Leader election (paper 5.2, 5.4.1; thesis 9.6). Most cases come from etcd-io/raft's raft_test."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

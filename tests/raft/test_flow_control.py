@@ -3,8 +3,6 @@
 Most cases come from etcd-io/raft's raft_test and raft_flow_control_test.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Heartbeats and their responses (paper 5.2, 5.3). Most cases come from etcd-io/raft's raft_test."""
 
-from __future__ import annotations
-
 import pytest
 from logs import snapshot_at, terms
 from network import Peer, accept, only

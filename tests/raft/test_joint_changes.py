@@ -1,7 +1,5 @@
 """Joint consensus: changing several voters at once, through a configuration that needs both majorities (thesis 4.3)."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -3,8 +3,6 @@
 Many cases come from etcd-io/raft's raft_test.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

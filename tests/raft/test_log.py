@@ -1,7 +1,5 @@
 """RaftLog, which combines stable storage with the unstable tail. Most tables come from etcd-io/raft's log_test."""
 
-from __future__ import annotations
-
 import pytest
 from logs import all_entries, indexes, log_of, snapshot_at, span, storage_of, terms
 

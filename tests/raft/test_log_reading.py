@@ -3,8 +3,6 @@
 Most tables come from etcd-io/raft's log_test.
 """
 
-from __future__ import annotations
-
 import pytest
 from logs import all_entries, indexes, log_of, snapshot_at, span, terms
 

@@ -4,8 +4,6 @@ test_changer.py covers the configurations themselves, without a log. Learners, j
 their own modules.
 """
 
-from __future__ import annotations
-
 import pytest
 from changes import change, entry_of
 from logs import snapshot_at, terms

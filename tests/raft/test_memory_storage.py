@@ -5,8 +5,6 @@ The interface differs from etcd's. Snapshot data is stored elsewhere, so ``recor
 peer can cause one.
 """
 
-from __future__ import annotations
-
 import pytest
 from logs import indexes, snapshot_at, storage_of, terms
 

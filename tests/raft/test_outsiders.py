@@ -1,7 +1,5 @@
 """Votes and acknowledgements from non-voters do not count, and no node votes twice in a term."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

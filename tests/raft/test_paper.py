@@ -2,8 +2,6 @@
 raft_paper_test.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -6,8 +6,6 @@ none of them finds it, the fault lies with the runs rather than the core. Rarer 
 long, have their own step-by-step tests.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Callable

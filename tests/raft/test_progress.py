@@ -2,8 +2,6 @@
 tracker tests.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from replikv.errors import InternalError

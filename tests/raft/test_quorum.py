@@ -1,7 +1,5 @@
 """The quorum calculations, checked against naive implementations of their definitions."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """RawNode, the interface between the core and its runtime. Many cases come from etcd-io/raft's rawnode_test."""
 
-from __future__ import annotations
-
 import dataclasses
 from random import Random
 

@@ -3,8 +3,6 @@
 The lease is an optimization, and most of these tests check that it never allows a stale read.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -3,8 +3,6 @@
 Lease reads (etcd's ReadOnlyOptionLease) are in test_read_lease.py.
 """
 
-from __future__ import annotations
-
 import pytest
 from logs import terms
 from network import FRESH, Network, Peer, net, only, storage_with, three

@@ -1,7 +1,5 @@
 """Removing members, including the leader (thesis 4.2.2), and how the other nodes learn that a removal is committed."""
 
-from __future__ import annotations
-
 import pytest
 from changes import change, entry_of, everybody
 from logs import terms

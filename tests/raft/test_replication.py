@@ -1,7 +1,5 @@
 """Log replication (paper 5.3). Many cases come from etcd-io/raft's raft_test."""
 
-from __future__ import annotations
-
 import collections
 from typing import Any
 

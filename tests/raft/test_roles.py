@@ -1,7 +1,5 @@
 """The table of role transitions (paper 5.1, figure 4; thesis 9.6), tested as in etcd-io/raft's TestStateTransition."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The harness builds its nodes with the same options as a real peer."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from network import SHIPPED, Peer

@@ -3,8 +3,6 @@
 Many cases come from etcd-io/raft's raft_test and raft_snap_test.
 """
 
-from __future__ import annotations
-
 import pytest
 from logs import indexes, snapshot_at, span, terms
 from network import Network, Peer, accept, only, three, voters

@@ -3,8 +3,6 @@
 ``REPLIKV_STORMS=5000`` sets the number of runs, and ``python tests/raft/storms.py SEED`` replays one.
 """
 
-from __future__ import annotations
-
 import collections
 import os
 

@@ -4,8 +4,6 @@ Unless stated otherwise, there are three voters and node 1 is the leader. As in 
 node leads and that no transfer is pending.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

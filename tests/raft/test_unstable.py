@@ -1,7 +1,5 @@
 """Unstable, the tail of the log that is not durable yet. Most tables come from etcd-io/raft's log_unstable_test."""
 
-from __future__ import annotations
-
 import pytest
 from logs import snapshot_at, terms
 

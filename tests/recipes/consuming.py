@@ -1,7 +1,5 @@
 """Queues under test, and consumers that record which items they hold."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Records of holders, and checks that the tests of several recipes share."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Iterator, Sequence

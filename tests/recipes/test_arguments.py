@@ -1,7 +1,5 @@
 """Recipes reject invalid arguments when they are created."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable
 from typing import Any

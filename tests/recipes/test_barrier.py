@@ -1,7 +1,5 @@
 """The barrier: it opens for all parties or for none, can be used again, and does not wait for dead parties."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """``Contenders``, the queue of leased keys that the recipes are built on."""
 
-from __future__ import annotations
-
 import contextlib
 import enum
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The counter: no increment is lost, and no two increments return the same value."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from support.clusters import running

@@ -1,7 +1,5 @@
 """The election: one candidate leads, all processes know the leader, and a former leader cannot publish a value."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from contending import EXPIRED_S, TTL_S, Stays, left_behind, overlaps, until_in, until_keys

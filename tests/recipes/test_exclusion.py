@@ -4,8 +4,6 @@ All peers share one mock clock, so exclusion must hold in time as well as by fen
 previous one has left.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import random

@@ -1,7 +1,5 @@
 """The lock: one holder at a time, first come first served, and fencing against former holders."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """How each recipe reacts when another process deletes or overwrites a holder's key, or revokes its lease."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable

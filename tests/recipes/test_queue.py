@@ -1,8 +1,6 @@
 """The queue: each item has one consumer at a time, in order, until it is acknowledged."""
 # ruff: noqa: PT012  # a whole block raises
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 

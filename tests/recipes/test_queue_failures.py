@@ -1,8 +1,6 @@
 """Failing items are retried with backoff, do not delay other items, and eventually become dead letters."""
 # ruff: noqa: PT012  # a whole block raises
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from typing import Any

@@ -1,8 +1,6 @@
 """The queue under crashes, partitions and cancellations: each item has one consumer at a time, and none is lost."""
 # ruff: noqa: PT012  # a whole block raises
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

@@ -2,8 +2,6 @@
 a cause.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import itertools

@@ -1,7 +1,5 @@
 """The read-write lock: many readers or one writer, and neither side starves."""
 
-from __future__ import annotations
-
 from contextlib import AbstractAsyncContextManager
 
 import pytest

@@ -1,8 +1,6 @@
 """The service registry: running services are listed, stopped ones are removed, and failing endpoints are skipped."""
 # ruff: noqa: PT012  # a whole block raises
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The semaphore: a limited number of holders, first come first served."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from contending import EXPIRED_S, TTL_S, Stays, left_behind, overlaps, stay_until, until_in, until_keys

@@ -1,7 +1,5 @@
 """Runs of the scripted peer in which one call to the disk crashes or fails."""
 
-from __future__ import annotations
-
 import contextlib
 from random import Random
 

@@ -1,7 +1,5 @@
 """A data directory, and sweeps that flip a bit in each of its bytes or cut it there."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Edge cases of rebuilding the startup state from ``meta``, the log and the newest snapshot S, whose index is s."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Backup files are either complete or absent, and any corrupted byte is detected."""
 
-from __future__ import annotations
-
 import dataclasses
 import errno
 import json

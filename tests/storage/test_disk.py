@@ -1,7 +1,5 @@
 """DiskStorage: starts, crashes, and the owner of the directory."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import errno

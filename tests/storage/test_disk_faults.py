@@ -4,8 +4,6 @@ The script covers the first start, writes, new segments, local and received snap
 address change. The long tier uses more seeds and every combination.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 from random import Random
@@ -58,7 +56,7 @@ def test_a_disk_that_ignores_a_kind_of_sync_is_noticed(sync: str) -> None:
     for number in range(len(CALLS) - 1, 0, -10):
         try:
             crash_twice(0, number, ignored=(sync,))
-        except (AssertionError, CorruptionError):
+        except AssertionError, CorruptionError:
             noticed += 1
     assert noticed > 5
 

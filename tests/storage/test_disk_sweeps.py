@@ -7,8 +7,6 @@ damaged segment is only scanned, which is the first step of startup. One test fl
 directory, and starts a peer each time.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Sequence
 from random import Random

@@ -1,7 +1,5 @@
 """The file system of the operating system: its errors and its guarantees."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Write-ahead log frames: their layout, and whether an invalid frame counts as torn or damaged."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Which files of a backup location are the newest, and which are deleted."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """Directories of every released format can be read, and this version still writes the same bytes."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The ``DIR/leases`` file passes a killed process's leases on to the next process in the same directory only."""
 
-from __future__ import annotations
-
 import errno
 import random
 import shutil

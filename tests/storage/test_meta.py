@@ -1,7 +1,5 @@
 """The file with the identity of a data directory."""
 
-from __future__ import annotations
-
 import json
 import zlib
 from pathlib import Path

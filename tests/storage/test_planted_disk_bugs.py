@@ -4,8 +4,6 @@ One bug needs writes that a peer never makes, so it has its own test in ``test_w
 ``test_a_frame_that_failed_on_a_full_disk_is_zeroed_before_the_next_write``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools
@@ -301,6 +299,6 @@ def test_a_planted_bug_is_noticed(name: str, monkeypatch: pytest.MonkeyPatch) ->
     for attempt in attempts():
         try:
             attempt()
-        except (AssertionError, StorageError, InternalError, pytest.fail.Exception):
+        except AssertionError, StorageError, InternalError, pytest.fail.Exception:
             return
     pytest.fail(f"nothing has noticed {name}")

@@ -1,7 +1,5 @@
 """Storage follows each operating system's rules for paths and open files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from replikv.raft.entries import Entry, HardState, SnapshotMetadata

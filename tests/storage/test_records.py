@@ -1,7 +1,5 @@
 """The records in the frames of the write-ahead log."""
 
-from __future__ import annotations
-
 import struct
 
 import pytest

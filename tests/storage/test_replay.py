@@ -1,7 +1,5 @@
 """Replaying log records: the resulting state, and the sequences of records that are invalid."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 

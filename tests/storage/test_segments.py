@@ -1,7 +1,5 @@
 """Write-ahead log segments: their headers and their preallocation."""
 
-from __future__ import annotations
-
 import errno
 import struct
 import threading

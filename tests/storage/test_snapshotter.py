@@ -1,7 +1,5 @@
 """Snapshot files: each is complete or absent, and each chunk is checked."""
 
-from __future__ import annotations
-
 import errno
 import struct
 import threading

@@ -1,7 +1,5 @@
 """Both built-in storages pass the public storage conformance suite."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

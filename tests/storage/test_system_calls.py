@@ -3,8 +3,6 @@
 This needs ``strace``, and permission to trace own processes.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 import shutil

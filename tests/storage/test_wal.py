@@ -5,8 +5,6 @@ what one sync covered, so a frame with a successor cannot be torn. Segments are 
 segment that is too short is damaged, not torn.
 """
 
-from __future__ import annotations
-
 import errno
 import struct
 import zlib

@@ -1,7 +1,5 @@
 """A store of a cluster of one for each test."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from local_replicator import LocalReplicator

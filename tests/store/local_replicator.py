@@ -4,8 +4,6 @@
 :meth:`install_snapshot` brings the one to the other as a peer does it that was away for too long.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Contenders on a replica that misses changes because it installs a snapshot."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 import trio.testing

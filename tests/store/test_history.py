@@ -1,7 +1,5 @@
 """Manual compaction of the history, and its effect on readers that started earlier."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 import trio.testing

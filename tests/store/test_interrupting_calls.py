@@ -1,7 +1,5 @@
 """The calls that work in any thread also work in a signal handler or finalizer that interrupts the peer."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import sys

@@ -1,7 +1,5 @@
 """Reads from signal handlers, finalizers and other threads can interrupt the peer anywhere without crashing it."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """Synchronous reads of the local replica, on the whole map and on scopes."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Range reads and counts, at the current revision and at past ones."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from typing import Any

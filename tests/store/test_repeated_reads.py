@@ -1,7 +1,5 @@
 """The value cache: repeated reads of a key skip decoding, and every reader still gets the value that was stored."""
 
-from __future__ import annotations
-
 import datetime
 import decimal
 import gc

@@ -1,7 +1,5 @@
 """The map's async operations."""
 
-from __future__ import annotations
-
 import copy
 import datetime
 import decimal

@@ -1,7 +1,5 @@
 """Leases on a single node: arguments, attached keys, and exiting the ``lease()`` context manager."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Awaitable, Callable

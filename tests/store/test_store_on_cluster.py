@@ -1,7 +1,5 @@
 """The store's main guarantees on a real single-node cluster, with its log, driver and sessions."""
 
-from __future__ import annotations
-
 import doctest
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """``txn`` and ``transact``: arguments, results, errors, and retries after a conflict."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any

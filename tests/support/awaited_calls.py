@@ -1,7 +1,5 @@
 """The names of all awaited public calls, for tests that must cover each of them."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterator
 from types import ModuleType

@@ -1,7 +1,5 @@
 """Cases for cancelling.py: calls from the operation table, and special cases for the map and the cluster."""
 
-from __future__ import annotations
-
 import dataclasses
 from contextlib import AbstractAsyncContextManager
 from typing import Any

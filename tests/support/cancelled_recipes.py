@@ -1,7 +1,5 @@
 """Every awaited call of the recipes, as cases for cancelling.py."""
 
-from __future__ import annotations
-
 import contextlib
 from contextlib import AbstractAsyncContextManager
 from typing import Any

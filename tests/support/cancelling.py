@@ -4,8 +4,6 @@ A :class:`Scene` is three peers in memory and something to hold their state agai
 were when nothing was under way, what the map held before a call, and what it holds when the call was let finish.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import random

@@ -1,8 +1,6 @@
 """Clusters whose peers share one process and a network in memory. They are fast with a mock clock, and faults can be
 injected."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import AsyncIterator, Callable, Iterable

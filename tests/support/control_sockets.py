@@ -1,7 +1,5 @@
 """Stand-ins for a peer's control socket. They use an address file and loopback TCP, which work on every system."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

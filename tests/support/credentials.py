@@ -1,7 +1,5 @@
 """A host's TLS files, which tests replace as a renewal does."""
 
-from __future__ import annotations
-
 import datetime
 import itertools
 import socket

@@ -1,7 +1,5 @@
 """The examples, and the lines that each of them must print."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 EXAMPLES = Path(__file__).parents[2] / "examples"

@@ -1,7 +1,5 @@
 """Faults of the network and the disk for tests of clusters."""
 
-from __future__ import annotations
-
 import os
 import random
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs a function where a signal handler or a finalizer could run."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import sys

@@ -1,7 +1,5 @@
 """Clusters of released and current code on one in-memory network, for tests with ``autojump_clock``."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Changed copies of valid bytes, as an attacker or a faulty network might send them. A pure function of a seed."""
 
-from __future__ import annotations
-
 import random
 import struct
 import time

@@ -11,8 +11,6 @@
 ``async def set_up(names, nursery)``, which runs before the trio fragments.
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import contextlib

@@ -3,8 +3,6 @@
 It knows nothing of bytes, logs or snapshots, and copies the whole map where it is in doubt.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import operator
 from collections.abc import Callable, Iterable, Mapping

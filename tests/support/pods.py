@@ -1,7 +1,5 @@
 """A Deployment under a mock clock: pods with workers and directories, and a name that lists them."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import shutil

@@ -4,8 +4,6 @@ The default timeouts leave room for an overloaded host. Under ``autojump_clock``
 the condition holds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

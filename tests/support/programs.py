@@ -1,7 +1,5 @@
 """Programs in the documentation, run as a reader runs them: a file, given to Python."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

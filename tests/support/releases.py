@@ -1,7 +1,5 @@
 """The list of releases, and their source from the history of the repository."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess
@@ -31,7 +29,7 @@ def check_out(commit: str, directory: Path, *also: str) -> Path:
     command = ["git", "archive", f"--output={directory}.zip", commit, "replikv", *also]
     try:
         subprocess.run(command, cwd=ROOT, check=True, capture_output=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         stop = pytest.fail if os.environ.get("CI") == "true" else pytest.skip
         stop(f"cannot check out release {commit}; this needs Git and the full history (git fetch --unshallow)")
     with zipfile.ZipFile(f"{directory}.zip") as archive:

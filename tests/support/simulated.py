@@ -1,7 +1,5 @@
 """Simulated machines for tests that script the order of events. The simulator's invariants are checked throughout."""
 
-from __future__ import annotations
-
 import contextlib
 
 from replikv import OutcomeUnknownError, UnavailableError

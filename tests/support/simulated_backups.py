@@ -1,7 +1,5 @@
 """Simulated hosts with a backup location, and a record of the puts that they have acknowledged."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

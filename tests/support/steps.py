@@ -1,7 +1,5 @@
 """Cancels a block at each step of its task, or of all tasks of a cluster."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Which operating system the tests run on. To skip a test, use the ``linux``, ``posix`` or ``not_in_wine`` marker."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

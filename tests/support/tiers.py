@@ -1,7 +1,5 @@
 """Divides the cases of a test between the tiers of the suite."""
 
-from __future__ import annotations
-
 import pytest
 
 

@@ -1,7 +1,5 @@
 """Hosts with TLS files, whose workers all run in the test's event loop, on loopback."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

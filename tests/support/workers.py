@@ -1,7 +1,5 @@
 """Workers that run in the test's event loop, on an in-memory network."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path

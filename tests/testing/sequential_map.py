@@ -1,7 +1,5 @@
 """A reference for the checker: a plain map, and a search through all orders. It shares no code with the checker."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Sequence

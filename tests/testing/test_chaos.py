@@ -4,8 +4,6 @@ Use ``python -m replikv.testing chaos`` for other runs, and see tests/README.md 
 REPLIKV_CHAOS_SECONDS sets the duration of the long runs here, and REPLIKV_CHAOS_SEED sets the seed.
 """
 
-from __future__ import annotations
-
 import collections
 import glob
 import os

@@ -1,7 +1,5 @@
 """Disks that a chaos run can fill, either as mounted file systems or emulated without mounting."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

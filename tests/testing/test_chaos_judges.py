@@ -1,7 +1,5 @@
 """The judges of a chaos run accept correct results, and report each kind of violation."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The checker rejects impossible histories, accepts unusual but possible ones, and explains its verdict."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import subprocess

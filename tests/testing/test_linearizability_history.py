@@ -1,7 +1,5 @@
 """Recording, writing and reading histories."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import io

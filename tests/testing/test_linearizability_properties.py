@@ -1,7 +1,5 @@
 """The checker, tested against a real sequential map and an exhaustive search of all orders."""
 
-from __future__ import annotations
-
 import dataclasses
 import heapq
 import random

@@ -1,7 +1,5 @@
 """MachineSuite accepts correct state machines, and detects each flaw with the intended test."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -245,7 +243,7 @@ def finds(suite: MachineSuite, test: str) -> bool:
     """Return whether a test of the suite fails."""
     try:
         getattr(suite, f"test_{test}")()
-    except (AssertionError, ValueError, pytest.fail.Exception):
+    except AssertionError, ValueError, pytest.fail.Exception:
         return True
     return False
 

@@ -1,7 +1,5 @@
 """``Peers``: a whole cluster in one event loop, with fault injection, for testing applications."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import AsyncIterator, Iterable, Iterator

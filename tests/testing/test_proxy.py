@@ -1,7 +1,5 @@
 """The TCP proxy, on real sockets, so that the behaviour of the kernel is included."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import time

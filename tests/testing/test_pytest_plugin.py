@@ -1,7 +1,5 @@
 """The bundled pytest plugin, used as an application's tests would use it."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import importlib.util
 import os

@@ -1,7 +1,5 @@
 """The simulated disk guarantees exactly what a real disk guarantees."""
 
-from __future__ import annotations
-
 import errno
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``simulate --machine`` runs an application's StateMachine, and finds bugs that make its replicas diverge."""
 
-from __future__ import annotations
-
 import datetime
 import itertools
 import logging

@@ -3,8 +3,6 @@
 ``python -m replikv.testing simulate --seeds A..B`` runs other seeds; docs/reliability.md describes the simulation.
 """
 
-from __future__ import annotations
-
 import collections
 import concurrent.futures
 import dataclasses

@@ -1,7 +1,5 @@
 """The invariants of leases and locks accept correct behaviour, and report each violation."""
 
-from __future__ import annotations
-
 import pytest
 
 from replikv.testing.simulator import Options

@@ -1,7 +1,5 @@
 """The simulator detects each planted bug of the catalogue within the number of seeds that its entry states."""
 
-from __future__ import annotations
-
 import builtins
 import inspect
 import os

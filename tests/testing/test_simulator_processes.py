@@ -1,7 +1,5 @@
 """Simulated processes, their network and their disks fail as real ones do."""
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import graphlib

@@ -1,7 +1,5 @@
 """``ThreadPeers``: peers with fault injection for testing threaded and asyncio programs. They run in real time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

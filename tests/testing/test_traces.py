@@ -3,8 +3,6 @@
 ``python -m replikv.testing simulate --trace FILE`` writes traces; tests/README.md describes them.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import io

@@ -1,7 +1,5 @@
 """The validator accepts correct streams, and reports each of the nine properties when it is violated."""
 
-from __future__ import annotations
-
 import dataclasses
 import io
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Certificates for tests, and SSL contexts that use them."""
 
-from __future__ import annotations
-
 import datetime
 import ssl
 import warnings

@@ -1,7 +1,5 @@
 """Parsing of addresses."""
 
-from __future__ import annotations
-
 import pytest
 
 from replikv.errors import ConfigurationError

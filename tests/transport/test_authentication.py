@@ -1,7 +1,5 @@
 """Shared-secret handshakes without sockets: which peers are admitted, and what a man-in-the-middle can do."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import hashlib

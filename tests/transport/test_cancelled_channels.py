@@ -1,7 +1,5 @@
 """Opening, using and closing a channel is cancelled at each checkpoint. Nothing stays open on either side."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """Warnings about certificates that are about to expire."""
 
-from __future__ import annotations
-
 import datetime
 
 import pytest

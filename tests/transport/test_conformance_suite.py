@@ -1,7 +1,5 @@
 """Both built-in transports pass the public conformance suite. The TCP transport uses real loopback sockets."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -1,7 +1,5 @@
 """Handshakes without sockets: the test carries the frames from one side to the other."""
 
-from __future__ import annotations
-
 import dataclasses
 import struct
 from collections.abc import Callable

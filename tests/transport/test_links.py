@@ -1,7 +1,5 @@
 """Reconnection and backoff on the links to other peers."""
 
-from __future__ import annotations
-
 import random
 
 import trio

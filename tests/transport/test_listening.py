@@ -1,7 +1,5 @@
 """Listen addresses that are in use, not yet in DNS, or exposed without authentication."""
 
-from __future__ import annotations
-
 import errno
 import socket
 from collections.abc import Iterator

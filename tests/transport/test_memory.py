@@ -1,7 +1,5 @@
 """The in-memory network and its fault injection, on a mock clock."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """The queue of frames for one peer."""
 
-from __future__ import annotations
-
 import trio
 import trio.testing
 

@@ -1,7 +1,5 @@
 """A socket option that the OS rejects affects neither the connection nor the other options."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -1,7 +1,5 @@
 """``send_nowait`` writes to a trio socket's descriptor, which it does not own."""
 
-from __future__ import annotations
-
 import errno
 import socket
 

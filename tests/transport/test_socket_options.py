@@ -1,7 +1,5 @@
 """Socket options that determine whether peers can connect at all."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

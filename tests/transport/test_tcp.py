@@ -1,7 +1,5 @@
 """TCP on real loopback sockets, with peers that violate the protocol."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import socket

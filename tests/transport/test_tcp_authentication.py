@@ -2,8 +2,6 @@
 transit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import socket

@@ -1,7 +1,5 @@
 """Frames are decoded correctly, however the stream of bytes is split."""
 
-from __future__ import annotations
-
 import struct
 import tracemalloc
 

@@ -1,7 +1,5 @@
 """Timeouts of real connections, on a clock that only the test moves."""
 
-from __future__ import annotations
-
 import math
 
 import trio

@@ -1,7 +1,5 @@
 """A peer and its status page, for all tests of a module."""
 
-from __future__ import annotations
-
 import pytest
 from pages import running, served
 

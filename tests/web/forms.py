@@ -1,7 +1,5 @@
 """The dashboard in Chromium, mounted behind an application's login."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

@@ -1,7 +1,5 @@
 """Peers and servers of the status page, and requests to them."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import os

@@ -1,7 +1,5 @@
 """The dashboard follows a cluster in its own process, whichever API it uses and whenever it runs."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import threading

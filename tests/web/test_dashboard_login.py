@@ -1,7 +1,5 @@
 """The dashboard behind an application's login: who has access, and what they may do."""
 
-from __future__ import annotations
-
 import functools
 import re
 import threading

@@ -1,7 +1,5 @@
 """The Jobs panel of the dashboard, and how the dashboard and the CLI handle a peer of an earlier release."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import threading

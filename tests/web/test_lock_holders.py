@@ -1,7 +1,5 @@
 """The dashboard and the CLI name the process that holds a lock without an owner value."""
 
-from __future__ import annotations
-
 import pytest
 from browser import CHROMIUM, Browser
 from pages import running, served

@@ -1,7 +1,5 @@
 """The dashboard in a browser."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 

@@ -1,7 +1,5 @@
 """The dashboard's server: which requests it rejects, and how it starts."""
 
-from __future__ import annotations
-
 import json
 import socket
 import subprocess

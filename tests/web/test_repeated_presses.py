@@ -1,7 +1,5 @@
 """A double click, or a held or repeated key, performs an action once and does not trigger the next one."""
 
-from __future__ import annotations
-
 import threading
 import time
 

@@ -1,7 +1,5 @@
 """The dashboard's settings form in Chromium, mounted behind an application's login and operated by keyboard."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import pytest

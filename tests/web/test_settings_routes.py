@@ -1,7 +1,5 @@
 """The dashboard's JSON API for settings, both in the peer's process and through its control socket."""
 
-from __future__ import annotations
-
 import json
 from typing import Annotated, Literal
 

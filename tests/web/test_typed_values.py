@@ -1,7 +1,5 @@
 """Numbers, dates and times in the settings form are stored as the user meant them, or refused with advice."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal

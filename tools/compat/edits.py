@@ -4,8 +4,6 @@ A test is a top-level function or class. It counts as edited if its code differs
 its own module: a constant, a function, a fixture or an import. Other modules and data files are not followed.
 """
 
-from __future__ import annotations
-
 import ast
 from collections import defaultdict
 from collections.abc import Iterator
@@ -127,6 +125,6 @@ def unedited_tests(released: Path, current: Path) -> list[str]:
     """Return the tests that are the same in two versions of a module. Every other test in the module has to run."""
     try:
         after = _fingerprints(current.read_bytes())
-    except (FileNotFoundError, SyntaxError):
+    except FileNotFoundError, SyntaxError:
         return []
     return [name for name, code in _fingerprints(released.read_bytes()).items() if after.get(name) == code]

@@ -4,8 +4,6 @@ Invariant: a patch never changes what a test expects, or how it uses the documen
 direct ways to do that. A fixture can still hide a regression indirectly, so a patch must be small enough to review.
 """
 
-from __future__ import annotations
-
 import ast
 import builtins
 import re

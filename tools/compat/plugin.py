@@ -1,7 +1,5 @@
 """The pytest plugin that selects a release's tests and applies tests/compatibility.toml to them."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import json
@@ -85,7 +83,7 @@ class Completeness:
         items[:] = [item for item in items if item not in left_out]
 
     @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_call(self, item: pytest.Item) -> Generator[None, None, None]:
+    def pytest_runtest_call(self, item: pytest.Item) -> Generator[None]:
         try:
             yield
         except AssertionError as error:

@@ -3,8 +3,6 @@
 The index is for readers of the repository. It has the same names as the site's reference, which replaces it there.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import inspect

@@ -5,8 +5,6 @@ source tree, and adds what only the site needs: the navigation, the API referenc
 Any warning, such as a broken link, fails the build.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The pages of the API reference, as autodoc directives. tools/public_modules.toml lists their modules."""
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import tomllib

@@ -2,8 +2,6 @@
 # Change the trio class it wraps (or tools/api_wording.py), then run: python tools/generate_apis.py
 """Barriers, for programs that use asyncio."""
 
-from __future__ import annotations
-
 from contextlib import AbstractAsyncContextManager
 
 import replikv

@@ -2,8 +2,6 @@
 # Change the trio class it wraps (or tools/api_wording.py), then run: python tools/generate_apis.py
 """Counters, for programs that use asyncio."""
 
-from __future__ import annotations
-
 import replikv
 from replikv import recipes
 from replikv.aio.base import RecipeWrapper, unwrap

@@ -2,8 +2,6 @@
 # Change the trio class it wraps (or tools/api_wording.py), then run: python tools/generate_apis.py
 """Barriers, for programs that use threads."""
 
-from __future__ import annotations
-
 import replikv
 from replikv import recipes
 from replikv.blocking.base import ContextManagerRecipe, unwrap

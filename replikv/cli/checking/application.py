@@ -1,7 +1,5 @@
 """Imports an application without letting it reach its cluster."""
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import operator

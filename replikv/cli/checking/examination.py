@@ -1,7 +1,5 @@
 """Imports an application, reads the stored values, and finds the problems that it would have with them."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys
@@ -91,7 +89,7 @@ def _separate_output() -> Iterator[None]:
 def _copy(stream: TextIO) -> TextIO:
     try:
         return open(os.dup(stream.fileno()), "w", 1, stream.encoding, "backslashreplace", closefd=False)
-    except (AttributeError, OSError):  # it is None, or not a file
+    except AttributeError, OSError:  # it is None, or not a file
         return stream
 
 

@@ -1,7 +1,5 @@
 """Turns the findings of a process that starts with certain values into the problems that the check reports."""
 
-from __future__ import annotations
-
 import decimal
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Reads the values to check, from a running peer or a file. They include secrets, and are only ever held in memory."""
 
-from __future__ import annotations
-
 import base64
 import dataclasses
 import itertools

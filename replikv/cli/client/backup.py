@@ -1,7 +1,5 @@
 """The backup command."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json
@@ -74,7 +72,7 @@ def _sides(peer: ControlClient, directory: Path) -> list[Side]:
     try:
         own = directory.stat()
         peer_id = peer.call("file_id", path=str(directory))
-    except (OSError, ConfigurationError):  # the path can only be the peer's, or its release lacks the call
+    except OSError, ConfigurationError:  # the path can only be the peer's, or its release lacks the call
         return ["peer"]
     if peer_id == [own.st_dev, own.st_ino]:
         return ["peer"]

@@ -1,7 +1,5 @@
 """Infrastructure shared by all client commands: common options, the connection, error reporting and exit codes."""
 
-from __future__ import annotations
-
 import enum
 import functools
 import re

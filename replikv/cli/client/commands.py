@@ -1,7 +1,5 @@
 """The registry of client commands."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from replikv.cli.client import keys, locks, members

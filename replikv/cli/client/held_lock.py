@@ -1,7 +1,5 @@
 """The CLI's side of a lock or leadership that a peer holds for it. ``control/claims.py`` is the peer's side."""
 
-from __future__ import annotations
-
 import contextlib
 import queue
 import threading
@@ -105,7 +103,7 @@ class HeldLock:
         while True:
             try:
                 return next(items), items
-            except (NoPeerError, ClusterClosedError):
+            except NoPeerError, ClusterClosedError:
                 # Without waiting, a new call could mistake this one's key for a holder.
                 if not (self._expects_takeover and arguments["wait"]):
                     raise

@@ -1,7 +1,5 @@
 """Ties the lifetime of child processes to this process on Windows, which has no signals for process groups."""
 
-from __future__ import annotations
-
 import ctypes
 import struct
 import sys

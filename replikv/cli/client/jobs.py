@@ -4,8 +4,6 @@ A peer that runs an earlier release lacks the ``job`` call, and the fields ``bus
 ``attempt``.
 """
 
-from __future__ import annotations
-
 import difflib
 import shlex
 import sys

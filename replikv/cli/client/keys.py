@@ -1,7 +1,5 @@
 """Commands that read and write the map: get, put, del, ls and watch."""
 
-from __future__ import annotations
-
 import base64
 import itertools
 import os

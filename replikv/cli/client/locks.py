@@ -1,7 +1,5 @@
 """The ``lock`` and ``lead`` commands, which run a program while holding a cluster-wide lock or leadership."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Cluster administration commands: status, members, doctor, member, transfer-leader and snapshot."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

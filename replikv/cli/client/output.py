@@ -4,8 +4,6 @@ Keys and values can contain anything, so terminal control characters are escaped
 to a terminal, because cron would otherwise send them by email.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

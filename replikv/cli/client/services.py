@@ -1,7 +1,5 @@
 """The ``replikv services`` command, which lists, drains and resumes the endpoints of the service registry."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any, Final, TypeAlias
 

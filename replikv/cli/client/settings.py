@@ -1,7 +1,5 @@
 """The ``replikv settings`` command, which lists bound settings, shows their history and undoes changes."""
 
-from __future__ import annotations
-
 import contextlib
 import difflib
 import shlex

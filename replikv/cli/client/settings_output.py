@@ -4,8 +4,6 @@ A terminal gets a paragraph for each setting or change, wrapped to its width. A 
 with tabs between the columns, so that ``grep`` and ``cut`` work.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -1,7 +1,5 @@
 """Formatting of times and durations for command output."""
 
-from __future__ import annotations
-
 import datetime
 
 __all__ = ["format_duration", "format_time"]
@@ -11,7 +9,7 @@ def format_time(timestamp: float) -> str:
     """Format a time in UTC, the zone that the messages about problems use."""
     try:
         return f"{datetime.datetime.fromtimestamp(timestamp, datetime.UTC):%Y-%m-%d %H:%M:%S}"
-    except (OverflowError, ValueError, OSError):
+    except OverflowError, ValueError, OSError:
         return "an invalid time"
 
 

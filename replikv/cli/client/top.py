@@ -1,7 +1,5 @@
 """The ``replikv top`` command, a live view of the cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

@@ -5,8 +5,6 @@ an integer wider than 64 bits, would look different in an export if they were pa
 that ``get`` prints exactly what was passed to ``put``.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os
@@ -52,7 +50,7 @@ def _parse(raw: str) -> Any:
     try:
         value = json.loads(raw, parse_constant=_refuse)
         same = not isinstance(value, int | float) or json.dumps(to_json(value)) == raw.strip()
-    except (ValueError, RecursionError):  # the map cannot store values nested this deeply
+    except ValueError, RecursionError:  # the map cannot store values nested this deeply
         return raw
     return value if same else raw
 

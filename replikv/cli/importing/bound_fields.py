@@ -1,7 +1,5 @@
 """What an import knows about the settings that the host's processes have bound."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Protocol

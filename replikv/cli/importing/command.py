@@ -1,7 +1,5 @@
 """The ``replikv import`` command, which loads keys from a file into a new or running cluster."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import dataclasses

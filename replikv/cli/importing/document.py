@@ -1,7 +1,5 @@
 """The parsed form of an imported file: its keys and values, and their locations in the file."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Reader for ``.env`` files, using python-dotenv's parser."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Reader for the files that ``replikv export`` writes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

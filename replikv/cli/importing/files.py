@@ -1,7 +1,5 @@
 """Format detection and reading of imported files."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import io
@@ -185,6 +183,6 @@ def _is_export_line(line: str) -> bool:
     """Return whether the line looks like a header or an entry written by ``replikv export``."""
     try:
         found = json.loads(line)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return type(found) is dict and (found.get("format") == FORMAT or {"key", "value"} <= found.keys())

@@ -1,7 +1,5 @@
 """Readers for JSON: an object, an array of key-value pairs, or the output of ``etcdctl`` or ``consul``."""
 
-from __future__ import annotations
-
 import base64
 import json
 import math

@@ -11,8 +11,6 @@ and an export can raise it but not lower it. However, the counter of an empty qu
 its scope ends in a letter, digit or underscore.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import re

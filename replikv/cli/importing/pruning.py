@@ -4,8 +4,6 @@ Invariant: a key is deleted by name, and only at the revision at which it was ex
 secret in the meantime therefore fails the whole transaction.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -3,8 +3,6 @@
 The peer does not know which prefixes have a typed map, so a record is recognized by its integer ``schema-version``.
 """
 
-from __future__ import annotations
-
 import bisect
 import functools
 import itertools

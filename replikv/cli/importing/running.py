@@ -1,7 +1,5 @@
 """Importing into a running cluster through a peer's control socket."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import itertools

@@ -1,7 +1,5 @@
 """Warnings about changes that are easy to overlook when a file is imported into a running cluster."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Final

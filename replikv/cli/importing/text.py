@@ -1,7 +1,5 @@
 """Decoding of text files in the various encodings and line endings that editors produce."""
 
-from __future__ import annotations
-
 import json
 
 from replikv.errors import ConfigurationError, EncodingError

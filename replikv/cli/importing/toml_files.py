@@ -1,7 +1,5 @@
 """Reader for TOML files, whose tables are treated as nested objects."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Reader for YAML files, using PyYAML's safe loader, which only constructs plain data."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any, Final

@@ -4,8 +4,6 @@ The sign is a peer that is running but refuses connections, which means that its
 A stalled peer still accepts connections, and a starting one is not checked, so neither is reported.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -3,8 +3,6 @@
 The first process to start picks a range of free ports and records it for the processes that start later.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -57,7 +55,7 @@ def acquire_local_slot(
                 _write(path, {"format": FORMAT, "node_id": name, "address": address, "secret": secrets.token_hex(32)})
             config = _complete(config, data_dir, json.loads(path.read_bytes()))
             return acquire_slot(data_dir, held, first), config
-    except (StorageError, ConfigurationError):
+    except StorageError, ConfigurationError:
         raise
     except (OSError, ValueError, KeyError) as exc:
         raise StorageError(

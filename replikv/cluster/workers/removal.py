@@ -8,8 +8,6 @@ The note's first line is the incarnation that the peer has drawn for rejoining, 
 rejoined. Each further line identifies a server. The file is not synced, because no server survives a reboot.
 """
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import Final

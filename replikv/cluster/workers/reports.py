@@ -3,8 +3,6 @@
 The peers in other processes are asked through their control sockets.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A worker needs a slot directory, a lock file and sockets. On a full disk, ext4 c
 create anything. The reserve is released in steps, because whatever filled the disk soon takes the rest of each step.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -27,8 +27,6 @@ Each process holds the keys and values once. Workers store no snapshots, and the
 its keys and values with that peer. A state machine, however, is duplicated with ``copy.deepcopy``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fnmatch
 import itertools

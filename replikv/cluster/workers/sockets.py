@@ -5,8 +5,6 @@ is named after the peer's port. Addresses and the handshake are therefore the sa
 fallback for earlier releases and for systems without socket files.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from pathlib import Path

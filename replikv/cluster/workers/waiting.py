@@ -9,8 +9,6 @@ everything that was committed by then.
 An expired certificate has the same effect, even though the host's peer may keep its quorum over older connections.
 """
 
-from __future__ import annotations
-
 import base64
 import dataclasses
 from collections.abc import Callable

@@ -6,8 +6,6 @@ consensus. If the peer has simply moved, nothing answers there, or an unrelated 
 probing peer is the clone, and it stops.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 
@@ -103,7 +101,7 @@ async def _send_compare_request(transport: Transport, settings: Settings, hello:
         await channel.send(encode_request(CompareRequest(hello.cluster_id)))
         with trio.move_on_after(settings.connect_timeout_s):
             return decode_answer(await channel.receive())
-    except (trio.BrokenResourceError, trio.EndOfChannel, MalformedFrameError):
+    except trio.BrokenResourceError, trio.EndOfChannel, MalformedFrameError:
         pass
     finally:
         await channel.aclose()

@@ -1,7 +1,5 @@
 """Applies the rules in ``rejoining.py`` to the events of a peer's runtime, and stores the resulting decision."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ The addresses in the membership were valid when they were recorded. If several m
 each other through their configured addresses instead. A peer without data finds a running cluster in the same way.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable, Iterable
 
@@ -95,7 +93,7 @@ class Discovery:
     async def _call(self, address: str) -> Hello | None:
         try:
             channel = await self._transport.call(address, self._hello(), self._settings)
-        except (OSError, ConfigurationError):
+        except OSError, ConfigurationError:
             return None  # the transport's links already log unreachable members
         hello = channel.hello
         await channel.aclose()
@@ -115,7 +113,7 @@ async def call_all(
     async def call(address: str) -> None:
         try:
             channel = await transport.call(address, hello(), settings)
-        except (OSError, ConfigurationError):
+        except OSError, ConfigurationError:
             silent.append(f"{address} does not")
             return
         await channel.aclose()

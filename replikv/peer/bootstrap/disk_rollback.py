@@ -23,8 +23,6 @@ on the rolled-back disk cannot be trusted.
 ``docs/disks.md`` describes the rollbacks that cannot be detected.
 """
 
-from __future__ import annotations
-
 from replikv.raft.core import TERMS_AHEAD_MAX, Raft
 from replikv.raft.messages import AppendEntries, AppendEntriesResponse, Heartbeat, Message
 from replikv.raft.roles import Role

@@ -1,7 +1,5 @@
 """Enrolls a peer that has no usable identity, either by joining a cluster or by bootstrapping with ``expect=``."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping, Sequence
 from random import Random

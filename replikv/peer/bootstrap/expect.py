@@ -18,8 +18,6 @@ that try to bootstrap, one (A) then has the other (B) in its view. Either B repo
 sort first, so it cannot bootstrap later; or B bootstrapped earlier, and answered A as a member of a cluster.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import random
 from collections.abc import Sequence

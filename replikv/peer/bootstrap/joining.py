@@ -10,8 +10,6 @@ and the hellos reveal which addresses belong to a different cluster.
 The peer keeps the same incarnation throughout the join, so the cluster still recognizes it after a crash.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -433,7 +431,7 @@ async def serve_joiner(
     try:
         with trio.fail_at(deadline):
             request = decode_request(await channel.receive())
-    except (MalformedFrameError, trio.TooSlowError):
+    except MalformedFrameError, trio.TooSlowError:
         return
     if isinstance(request, ChangeRequest):
         return  # only members may request changes

@@ -25,8 +25,6 @@ restore the backup. If that member loses its disk, nothing else ends the wait. A
 may come back with data, so in this case every member must respond, if only with a new incarnation.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import re

@@ -26,8 +26,6 @@ A peer rejoins as a learner with a new incarnation. It deletes its data only aft
 ``decisions.py`` collects the inputs to these rules. ``admission.py`` decides which peers a member refuses.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TypeAlias
 

@@ -14,8 +14,6 @@ This would break Raft's guarantees if the old log could ever grow again. It cann
     seeds the log as the only voter and later promotes the others (``restoring.py``). Otherwise, it campaigns.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import time

@@ -23,8 +23,6 @@ scaled down from the highest name, so the first member is the most likely to hav
 With a backup location, no initial member campaigns until the first member has checked for a backup (``seeding.py``).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Tracks the ``async with`` blocks that hold leases in this process, and cancels them when the peer stops."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Awaitable, Callable, Container

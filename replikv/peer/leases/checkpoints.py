@@ -23,8 +23,6 @@ Everything else here affects only how late a lease can expire, and how much is w
 clock, and leases are identified by number.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 from typing import Final

@@ -6,8 +6,6 @@ answered attempt was sent, and counts the lease's TTL from that time. Responses 
 Otherwise, requests would never succeed against a leader that responds more slowly than they are retried.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Iterable

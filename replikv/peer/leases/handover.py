@@ -4,8 +4,6 @@ The next leader then continues their TTLs instead of restarting them. Skipping t
 it only makes leases expire later (``checkpoints.py``).
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """Routes lease requests and responses between this peer's tasks and the leader, which may be this peer itself."""
 
-from __future__ import annotations
-
 import trio
 
 from replikv.peer.leases.client import LeaseClient

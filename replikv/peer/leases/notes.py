@@ -1,7 +1,5 @@
 """Writes a running peer's on-disk record of its leases (``storage/lease_notes.py``) outside the event loop."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from functools import partial
 

@@ -7,8 +7,6 @@ range until an id is first chosen, and above it after about a hundred restores. 
 safe if no other REVOKE of the id lies between the applied state and the new command, because nothing else frees an id.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

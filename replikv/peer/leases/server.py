@@ -38,8 +38,6 @@ Deadlines are kept in a heap. A renewed lease's heap item is only updated when i
 one dict lookup, and so does a tick in which no lease expires.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math

@@ -13,8 +13,6 @@ A peer that has moved sends its new address when it dials. The members that it r
 because two peers that moved at the same time know only each other's old addresses.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Final

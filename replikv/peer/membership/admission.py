@@ -12,8 +12,6 @@ from rejecting a member that was removed and has rejoined. A binding that has no
 committed, so it only excludes peers that have no binding of their own.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import re

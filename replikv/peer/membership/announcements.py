@@ -7,8 +7,6 @@ date simply opens and closes a channel to each voter. This also works with leade
 A stopped member's announcements remain in its record until it restarts.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Final

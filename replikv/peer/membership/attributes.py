@@ -3,8 +3,6 @@
 Their names and values are stored and sent, so they never change.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from typing import Final

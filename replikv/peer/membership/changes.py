@@ -10,8 +10,6 @@ changing the voters, the leader therefore appends a probe and counts only the vo
 (``probes.py``). It does so even for a pod that gives up its vote, although that change is forced (``demotion.py``).
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import Final, TypeVar
@@ -204,7 +202,7 @@ class MembershipChanges:
             try:
                 await channel.send(encode_request(request))
                 return decode_answer(await channel.receive())
-            except (trio.BrokenResourceError, trio.ClosedResourceError, trio.EndOfChannel, MalformedFrameError):
+            except trio.BrokenResourceError, trio.ClosedResourceError, trio.EndOfChannel, MalformedFrameError:
                 return answer
             finally:
                 await channel.aclose()

@@ -24,8 +24,6 @@ The leader makes one change at a time, and an operator's change can wait for two
 rejected. If the shutdown timeout expires first, the member exits with its vote, as if it had crashed.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Final
 

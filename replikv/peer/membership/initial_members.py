@@ -3,8 +3,6 @@
 Their incarnations are recorded in the membership from the start, at index 0, and are hashed to form the cluster id.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterable

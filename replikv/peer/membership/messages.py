@@ -5,8 +5,6 @@ changes are rare, so the encoding does not need to be fast. Using a dedicated ch
 lost response from a late one. Invalid input raises ``MalformedFrameError``.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import json

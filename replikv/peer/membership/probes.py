@@ -4,8 +4,6 @@ A member whose disk is hung or full still responds to heartbeats, and one that w
 idle cluster, neither lags behind. The leader therefore appends an empty entry, the *probe*, and sees who stores it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from typing import Final

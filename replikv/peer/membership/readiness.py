@@ -1,7 +1,5 @@
 """Checks whether a newly started peer has reached its final role, so that a rolling restart can stop the next one."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 from pathlib import Path

@@ -8,8 +8,6 @@ Once a majority of the intended voters has the data, the leader promotes all of 
 attribute. The cluster is then in the same state as after any bootstrap, even if some members are slow or down.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 

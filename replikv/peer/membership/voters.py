@@ -38,8 +38,6 @@ cannot be changed (thesis 4.3).
 proposal is retried on the next tick or by the next leader.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import math

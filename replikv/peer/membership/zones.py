@@ -4,8 +4,6 @@ Votes are *spread* if every zone holds fewer than half of them, so that a majori
 That takes at least three zones. A member without a zone is treated as being in a zone of its own.
 """
 
-from __future__ import annotations
-
 import collections
 from collections.abc import Collection, Iterable
 from typing import Final

@@ -7,8 +7,6 @@ well, since they take over the votes of the pods that leave.
 Each member checks only itself, and publishes the result as an announcement, so that every peer can report it.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from typing import Final

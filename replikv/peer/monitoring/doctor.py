@@ -5,8 +5,6 @@ first problems that stop the cluster (no leader, no quorum) or may cause incorre
 member, and finally problems that will soon stop one.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Final

@@ -4,8 +4,6 @@ An announcement would have to be written to the log, so the peer says it in its 
 ``CATCHING_UP`` attribute, because a leader of an earlier release would record a new attribute in the membership.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Final
 

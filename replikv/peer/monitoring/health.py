@@ -1,7 +1,5 @@
 """Tracks a peer's health over time for ``doctor()``: how long it has been stalled, lagging or disconnected."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Collection

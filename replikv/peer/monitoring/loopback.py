@@ -3,8 +3,6 @@
 Debian and Ubuntu map the hostname to 127.0.1.1 in ``/etc/hosts``. A peer that binds this name starts without an error.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Callable
 from typing import Final
@@ -73,5 +71,5 @@ class LoopbackCheck:
         try:
             with trio.fail_after(self._config.settings.connect_timeout_s):
                 return [str(found[4][0]) for found in await self._dialer.look_up(*parse_address(address))]
-        except (OSError, ConfigurationError, trio.TooSlowError):
+        except OSError, ConfigurationError, trio.TooSlowError:
             return []

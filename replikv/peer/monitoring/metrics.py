@@ -3,8 +3,6 @@
 Each component keeps its own counters, and updates them once per batch or fsync rather than once per command.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field

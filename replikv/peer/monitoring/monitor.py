@@ -1,7 +1,5 @@
 """Reports a peer's status, metrics, readiness and problems to the application."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Sequence

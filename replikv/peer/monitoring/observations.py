@@ -1,7 +1,5 @@
 """The facts about a peer that ``health.py`` collects and ``doctor.py`` turns into findings."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field

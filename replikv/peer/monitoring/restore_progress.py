@@ -1,7 +1,5 @@
 """Reports progress when a peer is slow to restore its state from disk."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import trio

@@ -1,7 +1,5 @@
 """Tells every member that the cluster was restored from a backup that may not have the latest writes."""
 
-from __future__ import annotations
-
 import re
 from datetime import timedelta
 from typing import NamedTuple, Self

@@ -1,7 +1,5 @@
 """The status of a peer and its cluster, as plain data."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

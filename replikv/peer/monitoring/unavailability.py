@@ -1,7 +1,5 @@
 """Explains why requests are not completing, for use in timeout error messages."""
 
-from __future__ import annotations
-
 import math
 
 from replikv.peer.driver import Driver

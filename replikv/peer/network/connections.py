@@ -1,7 +1,5 @@
 """The callbacks through which the transport delivers connections, frames and channels to a peer."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Mapping
 from functools import partial

@@ -4,8 +4,6 @@ On a single connection, frames arrive in order or not at all. A receiver therefo
 sender, and drops it as soon as a fragment is missing. Raft retransmits lost messages.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from dataclasses import dataclass

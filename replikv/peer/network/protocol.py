@@ -5,8 +5,6 @@ proposed, and application values are not decoded here. A frame that cannot be pa
 is dropped.
 """
 
-from __future__ import annotations
-
 import enum
 import json
 import struct

@@ -14,8 +14,6 @@ commits or applies an entry. It is therefore safe for a leader to learn of a low
 not at all: the entry is identical in every log, and the member with the lower limit still receives it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -11,8 +11,6 @@ are either proposed or refused afterwards. Reads and lease requests can overtake
 entry. The leader's own commands, such as those that expire leases, never wait.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """Two map commands that are applied directly before and after another command."""
 
-from __future__ import annotations
-
 from replikv.machine.envelope import CommandKind, pack_header
 from replikv.peer.network.sizes import ALWAYS_ACCEPTED_BYTES
 from replikv.settings import Settings

@@ -1,7 +1,5 @@
 """A command that is queued without suspending its caller, so that the caller's next command shares its round."""
 
-from __future__ import annotations
-
 import trio
 
 from replikv.peer.requests.proposals import Proposal, Proposals

@@ -1,7 +1,5 @@
 """The clock used for read leases. See raft/reads.py for the assumptions that they make about it."""
 
-from __future__ import annotations
-
 import sys
 import time
 
@@ -34,5 +32,5 @@ def asleep_s() -> float:
         return 0.0
     try:
         return time.clock_gettime(time.CLOCK_BOOTTIME) - time.clock_gettime(time.CLOCK_MONOTONIC)
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         return 0.0

@@ -5,8 +5,6 @@ without a session, and sealing is idempotent. A random nonce in the seal identif
 that may have been lost to be retried like a proposal, and replicas need not remember which seals they have answered.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass

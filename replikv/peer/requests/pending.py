@@ -1,7 +1,5 @@
 """The requests that are waiting for a response from the cluster. They survive when the peer rejoins."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

@@ -18,8 +18,6 @@ A call that gets no result raises UnavailableError if its command was never sent
 it. Otherwise, it raises OutcomeUnknownError.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import struct

@@ -8,8 +8,6 @@ reject the same reads without needing a clock. The leader measures age in ticks 
 not know the age of earlier revisions, so it may keep history for too long, but never discards it early.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Iterator

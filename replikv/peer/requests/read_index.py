@@ -4,8 +4,6 @@ All tasks that are waiting when a round starts share that round, and later tasks
 round goes unanswered, its tasks move to the next round. This is always safe, because reads have no side effects.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Writes a point-in-time backup of a running cluster to a file while commands continue to be applied."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Awaitable, Callable, Iterator

@@ -10,8 +10,6 @@ A process can be suspended while its connection stays open, and the remote peer 
 nothing to send for a while therefore sends KEEPALIVE frames.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import struct

@@ -8,8 +8,6 @@ The backups omit the history, so each one is about as large as the live map. ``s
 cluster may write to a location, and which files are kept. ``machine/urgency.py`` decides which changes can wait.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Decides when a peer takes a snapshot and compacts its log, and installs the snapshots that it receives."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 
 import trio

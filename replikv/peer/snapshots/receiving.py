@@ -4,8 +4,6 @@ Chunks are written to storage while the new state is built alongside the old sta
 snapshot is durable, the driver installs the snapshot and the new state in a single iteration.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import math

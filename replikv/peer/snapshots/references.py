@@ -10,8 +10,6 @@ A reference travels as the chunks of an ordinary snapshot transfer (``docs/forma
 byte that no snapshot starts with.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final

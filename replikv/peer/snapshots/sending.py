@@ -4,8 +4,6 @@ Snapshots must not delay heartbeats and entries, so both the number of concurren
 are limited.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import math

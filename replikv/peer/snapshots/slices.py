@@ -1,7 +1,5 @@
 """Divides the work of encoding and loading snapshots into slices, so that other tasks keep running."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Final
 

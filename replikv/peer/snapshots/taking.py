@@ -1,7 +1,5 @@
 """Takes point-in-time snapshots of this peer's state, and writes them while commands continue to be applied."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from typing import Final, TypeVar

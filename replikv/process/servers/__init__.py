@@ -8,8 +8,6 @@ change in a server may let its supervisor run jobs. If a worker is mistaken for 
 A child that a worker forks inherits the worker's stack, so the worker records the fork beforehand.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """The questions that every server's adapter answers."""
 
-from __future__ import annotations
-
 import enum
 import signal
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Celery, whose worker runs tasks either itself or, with the prefork pool, in child processes."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

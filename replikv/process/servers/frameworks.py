@@ -1,7 +1,5 @@
 """The commands of Django and Flask, and the reloaders of their development servers."""
 
-from __future__ import annotations
-
 import sys
 from typing import Final
 

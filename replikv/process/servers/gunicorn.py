@@ -1,7 +1,5 @@
 """gunicorn, whose master forks the workers. With ``--preload``, it imports the application first."""
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import Final

@@ -3,8 +3,6 @@
 A process's parent is not enough, because that may be a shell or a service manager, which outlives a restart.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

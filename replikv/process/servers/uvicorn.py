@@ -4,8 +4,6 @@ After a graceful shutdown, uvicorn restores the previous SIGTERM handler and rai
 the process before any ``atexit`` function can run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

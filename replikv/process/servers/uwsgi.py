@@ -7,8 +7,6 @@ uWSGI signals a worker only once, and its handler finalizes Python in whichever 
 main thread, that deadlocks. The stop signals are therefore blocked in replikv's threads, as they are in uWSGI's own.
 """
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import sys

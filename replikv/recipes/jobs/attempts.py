@@ -1,7 +1,5 @@
 """A single run of a job in this process: calling the job's function, and working out how it ended."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -16,8 +16,6 @@ Earlier releases elect the owner with ``cluster.leading()`` under the same prefi
 ``LEASE``. While any such key exists, every process follows their rule, which is that the oldest key wins.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import Final, NamedTuple
 

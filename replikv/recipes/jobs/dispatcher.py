@@ -1,7 +1,5 @@
 """Watches the clock and the map for all jobs of one Schedule, so that an idle job needs no task and no timer."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable, Iterable, Mapping

@@ -1,7 +1,5 @@
 """A declared job, and the rules for when it runs. The rules are pure functions of the stored state and the time."""
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import math

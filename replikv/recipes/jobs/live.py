@@ -5,8 +5,6 @@ The state and the settings come from one replica, so a process that lags behind 
 write compares the state's revision, and if it has seen that revision, it has also seen the settings behind it.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A manual run is claimed in the same way as a scheduled run, but by any process i
 of runs therefore never overlap.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import threading

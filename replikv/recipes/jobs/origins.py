@@ -1,7 +1,5 @@
 """Tells apart functions that have the same name, such as the ``cleanup`` functions of two services."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import sys

@@ -4,8 +4,6 @@ During a run, ``next`` is ``NEVER``, which also keeps releases up to 0.4.0 from 
 After a run, ``next`` is the time of the restart, and ``failures`` counts the runs in a row that ended early.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The writes that claim a run and record its outcome, for both scheduled and manual runs."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Callable, Sequence

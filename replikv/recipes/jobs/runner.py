@@ -1,7 +1,5 @@
 """Runs one job in this process: decides on the job's next step, and supervises a run from its claim to its outcome."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import math

@@ -1,7 +1,5 @@
 """The state behind a Schedule, which all three APIs share. Job names are unique within the cluster object."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import difflib

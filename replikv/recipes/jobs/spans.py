@@ -1,7 +1,5 @@
 """Records each run of a job as an OpenTelemetry span, if the application uses OpenTelemetry."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Runs a job's function in a new thread, so that no run inherits the database connections of an earlier one."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

@@ -1,7 +1,5 @@
 """Triggers, which compute when a job's runs are due. Times are Unix timestamps."""
 
-from __future__ import annotations
-
 import datetime
 import enum
 import inspect
@@ -197,6 +195,6 @@ def parse_trigger(description: str) -> Every | Cron | None:
                 return trigger
             case [*fields, zone] if len(fields) == 5:
                 return Cron(" ".join(fields), zone)
-    except (ConfigurationError, ValueError):
+    except ConfigurationError, ValueError:
         pass
     return None

@@ -5,8 +5,6 @@ is a function that may have stopped early: one that saw ``run.lost`` or a ``run.
 writes may have been refused.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import datetime

@@ -1,7 +1,5 @@
 """Holding a lease on behalf of the application's code, which must stop before the lease expires."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Waiting in line: reads a queue of contenders without decoding or sorting all of them, unlike ``Contenders.all``."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 These functions run in the cluster's event loop, unless they are marked as thread-safe.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Callable, Iterator

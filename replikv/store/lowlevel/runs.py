@@ -1,7 +1,5 @@
 """Ties a store, or a recipe's local state, to one run of the peer. ``store/link.py`` has the rules."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from typing import TypeVar

@@ -1,7 +1,5 @@
 """Operates watches, subscriptions and typed maps on behalf of an application that runs in another thread."""
 
-from __future__ import annotations
-
 from typing import Any, TypeVar
 
 import trio

@@ -1,7 +1,5 @@
 """Validates and encodes the parts of a write as the store does, and proposes commands that it has no method for."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from replikv.store.store import Store

@@ -8,8 +8,6 @@ pydantic's computed fields are stored for untyped readers if the class can read 
 comparison, because they may depend on the time or on the process.
 """
 
-from __future__ import annotations
-
 import abc
 import contextlib
 import dataclasses

@@ -4,8 +4,6 @@ The stored form is a dict of the fields plus a ``"schema-version"`` entry. That 
 cannot collide with a field. Untyped readers can also read this form.
 """
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import datetime

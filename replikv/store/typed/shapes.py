@@ -4,8 +4,6 @@ A *shape* converts one type. It checks the exact type of the plain data before b
 have the same stored type is rejected when its shape is built (see ``schema.py``).
 """
 
-from __future__ import annotations
-
 import abc
 import datetime
 import enum

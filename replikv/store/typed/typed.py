@@ -1,7 +1,5 @@
 """A typed view of the map, whose operations take and return instances of one class instead of plain data."""
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import operator
@@ -339,7 +337,7 @@ class TypedStore(LocalReads, Generic[T]):
         try:
             stored: dict[str, Any] = self._store[key]
             return stored if self._schema.matches(key, stored, plain) else plain
-        except (KeyError, SchemaError):  # the key is missing, or its value does not match the schema
+        except KeyError, SchemaError:  # the key is missing, or its value does not match the schema
             return plain
 
     # -- linearizable reads --------------------------------------------------------------------------------------------

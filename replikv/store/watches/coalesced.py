@@ -1,7 +1,5 @@
 """The buffer of a watch with ``coalesce=True``."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 

@@ -4,8 +4,6 @@ Invariant: whenever a subscription's watch is not live, it has a :class:`Baselin
 buffered. A live watch needs none, so a subscription that keeps up pays nothing for this.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator
 
 from replikv.machine.keyspace import SCAN_KEYS_MAX, Change, Keyspace, Pin

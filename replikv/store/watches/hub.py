@@ -1,7 +1,5 @@
 """Distributes the replica's changes to the watches in this process."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import TYPE_CHECKING, Final
 

@@ -8,8 +8,6 @@ is a search tree that is also a heap on random priorities. It stays balanced reg
 needs only split and merge operations. A search takes O(log n), plus at worst O(log n) for each interval found.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Iterator

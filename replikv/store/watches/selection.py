@@ -1,7 +1,5 @@
 """Selects the keys and the kinds of change that a watch reports."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Set
 from dataclasses import dataclass
 from typing import Final

@@ -6,8 +6,6 @@ KeyboardInterrupt propagate from ``asyncio.run``, and any other such exception a
 threads, all of them abort only the current call.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import math
@@ -193,7 +191,7 @@ class Subscription(ProcessLocal):
                         if cancelled is not None:
                             raise cancelled from None
                 self.cancel()
-        except (ClusterClosedError, trio.ClosedResourceError):
+        except ClusterClosedError, trio.ClosedResourceError:
             pass  # the cluster closed or the subscription was cancelled
         except BaseException as exc:
             if not is_cancellation(exc):

@@ -11,8 +11,6 @@ Pending changes are buffered in a deque or, with ``coalesce=True``, in a :class:
 change to each key.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 from collections import deque

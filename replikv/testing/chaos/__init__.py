@@ -9,8 +9,6 @@ faults. ``member`` is the program that each process runs, together with its ``cl
 ``records`` defines the files that a run produces, and ``judge`` checks them.
 """
 
-from __future__ import annotations
-
 from replikv.testing.chaos.judge import judge
 from replikv.testing.chaos.options import Options
 from replikv.testing.chaos.run import Report, run

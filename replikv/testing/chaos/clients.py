@@ -7,8 +7,6 @@ Written values are unique, so the history reveals a put that was applied twice o
 as failed. Counters are only ever incremented, so their totals reveal an increment that was applied twice.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import random

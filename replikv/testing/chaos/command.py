@@ -1,7 +1,5 @@
 """``python -m replikv.testing chaos``: run a chaos test, or recheck the results of an earlier one."""
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import random

@@ -4,8 +4,6 @@ Each disk is a small in-memory file system, if the OS allows mounting one. Other
 simulates a full disk by rejecting writes. Stalls are always simulated in that layer.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

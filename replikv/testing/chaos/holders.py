@@ -4,8 +4,6 @@ The recorded timestamp is taken *before* the holder checks that its lease is sti
 therefore cannot cause a false positive: every reported violation is real.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import random

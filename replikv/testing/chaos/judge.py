@@ -11,8 +11,6 @@
   tokens of fenced writes never decrease.
 """
 
-from __future__ import annotations
-
 import collections
 import json
 from collections.abc import Iterable

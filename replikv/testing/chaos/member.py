@@ -10,8 +10,6 @@ cannot notice this, but is terminated by SIGHUP instead: it is alone in its proc
 when the parent exits.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

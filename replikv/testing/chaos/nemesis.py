@@ -12,8 +12,6 @@ the next fault, its duration and the pause that follows. Which nodes are affecte
 running and which is the leader at the time.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import itertools

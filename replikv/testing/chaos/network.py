@@ -3,8 +3,6 @@
 Each combination of source node, destination node and destination address has its own proxy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The nodes of a chaos run. Each has at most one process, which can be started, paused, killed and replaced."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

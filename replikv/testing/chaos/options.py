@@ -1,7 +1,5 @@
 """Options for a chaos run."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import math

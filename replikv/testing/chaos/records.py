@@ -18,8 +18,6 @@ disks/NODE/data            a node's data directory, for ``replikv verify``
 =========================  =============================================================================================
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import time

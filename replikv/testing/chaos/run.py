@@ -1,7 +1,5 @@
 """Drives a chaos run, from starting the first process to writing the report."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json
@@ -162,7 +160,7 @@ async def _wait_healthy(nodes: Nodes, within_s: float) -> None:
                 try:
                     with trio.fail_after(RESPONSE_TIMEOUT_S):
                         statuses[node.node_id] = await node.call("status")
-                except (CommandError, trio.TooSlowError):
+                except CommandError, trio.TooSlowError:
                     reason = f"{node.node_id} is not responding"
                     statuses.clear()
                     break

@@ -1,7 +1,5 @@
 """The watchers of one process. They record their events and resume from their last revision when possible."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable

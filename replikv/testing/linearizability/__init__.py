@@ -65,8 +65,6 @@ effect on the map. ``partition`` splits a history by key and simplifies it, ``se
 ``evidence`` explains why none exists, and ``revisions`` checks that the revisions of writes are consistent.
 """
 
-from __future__ import annotations
-
 from replikv.testing.linearizability.checker import check, check_revisions
 from replikv.testing.linearizability.history import Operation, read_history, write_history
 from replikv.testing.linearizability.model import Condition, Model, Step, register_map

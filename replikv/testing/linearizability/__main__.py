@@ -1,7 +1,5 @@
 """``python -m replikv.testing.linearizability FILE``: check a recorded history."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Sequence

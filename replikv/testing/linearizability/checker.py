@@ -1,7 +1,5 @@
 """The entry points for the two checks: linearizability of responses, and consistency of revisions."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 from typing import Final

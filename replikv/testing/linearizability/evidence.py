@@ -1,7 +1,5 @@
 """Explains why a history has no valid linearization."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from replikv.store.entry import ABSENT

@@ -1,7 +1,5 @@
 """Hashable representations of JSON values, one for each of the model's two notions of equality."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Hashable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Histories of client operations, with their responses and timestamps, as objects and in JSON Lines format."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import math

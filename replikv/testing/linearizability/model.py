@@ -6,8 +6,6 @@ found 4 and written 5. The checker works only with this representation, not with
 other operations, write a model that translates them into it.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, Literal, NamedTuple, TypeAlias

@@ -10,8 +10,6 @@ and constant writes, so they cannot observe any other difference. It does collap
 operations with an unknown outcome interchangeable if no client read the values that they write.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Records a history of operations while the clients run."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import threading

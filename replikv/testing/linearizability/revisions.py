@@ -1,7 +1,5 @@
 """Checks that sorting writes by revision gives a valid order."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Iterable

@@ -29,8 +29,6 @@ Four rules speed up the search without missing a valid order:
    zones of Gibbons & Korach 1997).
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections import defaultdict, deque

@@ -33,8 +33,6 @@ at the same time, and are killed often. To choose the version:
     python -m replikv.testing simulate --seeds 1..20 --set 'focus=older members' --set old_version=2
 """
 
-from __future__ import annotations
-
 from replikv.testing.simulator.options import Options
 from replikv.testing.simulator.simulation import Report, Simulation, run
 

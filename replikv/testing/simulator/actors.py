@@ -1,7 +1,5 @@
 """The base class for simulated clients, lease holders and watchers."""
 
-from __future__ import annotations
-
 import abc
 
 from replikv.testing.simulator.host import Site

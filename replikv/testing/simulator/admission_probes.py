@@ -4,8 +4,6 @@ Real hellos rarely arrive at the critical moment, such as between a restart and 
 have no side effects, so the simulator probes them at every start and after every membership change instead.
 """
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import sys

@@ -4,8 +4,6 @@ Other actors move to another process after each step. They seldom reveal a bug i
 features, such as its sequence of lease IDs.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Awaitable, Callable
 

@@ -10,8 +10,6 @@ ignore it. Its run is then cancelled and driven to completion in zero simulated 
 descriptors.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import signal

@@ -3,8 +3,6 @@
 These faults destroy data only if the cluster can tolerate the loss. More destructive faults are in ``disasters.py``.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import sys

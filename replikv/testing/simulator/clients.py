@@ -1,7 +1,5 @@
 """Simulated clients, which record their operations for the linearizability check."""
 
-from __future__ import annotations
-
 import math
 from typing import Any, Final, TypeAlias
 

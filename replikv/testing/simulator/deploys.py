@@ -1,7 +1,5 @@
 """Deployments in the style of gunicorn and Kubernetes: reloads, rollouts and scale-downs, with graceful shutdowns."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from replikv.testing.simulator.host import Host, Site

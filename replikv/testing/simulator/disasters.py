@@ -4,8 +4,6 @@ The outcome is judged from an application's point of view: by acknowledged write
 invariants that assume a single log are checked too, until a disaster may replace that log.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Simulated disks that back the real storage code, and checks that durable data survives a restart."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 from collections.abc import Callable, Sequence

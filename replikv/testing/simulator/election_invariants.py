@@ -4,8 +4,6 @@ The Raft core's invariants check node state, whereas these check messages. An el
 no visible effect in a thousand runs, yet it makes an unsafe commit possible.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from replikv.raft.core import Raft

@@ -5,8 +5,6 @@ gets its entries applied and its reads confirmed promptly. A lease's age is the 
 renewal, minus what each change of leader is allowed to lose.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

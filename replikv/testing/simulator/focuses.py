@@ -4,8 +4,6 @@ A uniform mix of faults almost never exercises a rule that requires three rare e
 cycle through the focuses, so any sweep of a few dozen seeds covers all of them.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any, Final
 

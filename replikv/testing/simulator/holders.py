@@ -1,7 +1,5 @@
 """Simulated lease holders, which renew leases, attach keys to them, use them for locks, and let them expire."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from typing import Final

@@ -1,7 +1,5 @@
 """The hosts of a simulated cluster. Each host restarts its processes when they exit, and checks why they exited."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import errno

@@ -1,7 +1,5 @@
 """Checks each committed change to a simulated job's keys against the job's earlier runs and what really happened."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 This module checks what the job functions observe. ``job_records.py`` checks what the scheduler stores in the map.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable

@@ -17,8 +17,6 @@ fenced writes                writes that are fenced by a lock take effect in tok
 "Leases last" is computed for the fastest possible clock.
 """
 
-from __future__ import annotations
-
 from replikv.peer.driver import Driver
 from replikv.store.leases import Lease
 from replikv.testing.simulator.base_process import BaseProcess

@@ -8,8 +8,6 @@ Links between peers are deliberately less reliable than TCP: their frames can be
 connection stays open.
 """
 
-from __future__ import annotations
-
 import collections
 import functools
 from collections.abc import Callable, Collection, Iterable

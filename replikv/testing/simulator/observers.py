@@ -1,7 +1,5 @@
 """Hooks that report the activity of each simulated process's driver to the oracle."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import itertools

@@ -1,7 +1,5 @@
 """A simulated operator, who starts spare hosts, changes the membership, and removes members that lost their disks."""
 
-from __future__ import annotations
-
 import collections
 import contextlib
 from collections.abc import Awaitable, Callable

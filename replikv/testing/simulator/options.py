@@ -4,8 +4,6 @@ This follows swarm testing (Groce et al., ISSTA 2012): many runs that each omit 
 that enable every fault.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Callable, Iterator, Sequence

@@ -5,8 +5,6 @@ invariants in ``election_invariants.py``, lease invariants in ``lease_invariants
 ``read_leases.py``, and the remaining checks in ``rules/``.
 """
 
-from __future__ import annotations
-
 import collections
 import itertools
 import math

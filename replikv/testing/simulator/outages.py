@@ -5,8 +5,6 @@ the votes are spread over zones, that minority is a whole zone. The rest of the 
 without long or repeated stalls, regardless of what the operator requests during the outage.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

@@ -1,7 +1,5 @@
 """Temporary monkeypatching of attributes."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A simulated process, which runs a real Cluster alongside the application's tasks."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import types

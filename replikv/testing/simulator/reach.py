@@ -3,8 +3,6 @@
 Passing simulations prove nothing about code that never ran.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from replikv.machine.cluster_settings import KNOWN_VERSION

@@ -7,8 +7,6 @@ An actual stale read requires a partition, an election and a read within a tenth
 underlying bug without that coincidence.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from replikv.peer.driver import Driver

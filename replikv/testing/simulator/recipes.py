@@ -1,7 +1,5 @@
 """Simulated clients that exercise the real recipes: locks, leader election, a queue and a service registry."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Final
 

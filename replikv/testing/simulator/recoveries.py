@@ -3,8 +3,6 @@
 docs/kubernetes.md describes which data is preserved.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import datetime

@@ -3,8 +3,6 @@
 The simplified run must still violate the same invariant.
 """
 
-from __future__ import annotations
-
 from replikv.testing.simulator.simulation import Report, run
 
 __all__ = ["shrink"]

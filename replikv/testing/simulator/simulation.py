@@ -4,8 +4,6 @@ A run injects faults, optionally keeps a minority broken for a while, lets the c
 recorded, and optionally ends with a disaster. It uses neither threads nor the wall clock.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import dataclasses

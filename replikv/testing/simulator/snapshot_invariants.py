@@ -3,8 +3,6 @@
 The checks take their own snapshots, so they also cover states in which a peer would rarely take one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from replikv.machine.keyspace import Keyspace

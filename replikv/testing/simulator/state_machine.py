@@ -1,7 +1,5 @@
 """Runs an application's StateMachine in simulated peers, and checks its contract on every call."""
 
-from __future__ import annotations
-
 import datetime
 import gc
 import importlib

@@ -1,7 +1,5 @@
 """The transport for simulated processes. Its links, reconnect backoff and handshake order match the TCP transport."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import errno

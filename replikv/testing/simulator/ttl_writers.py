@@ -1,7 +1,5 @@
 """Simulated clients that write keys with a TTL, and occasionally renew a lease long after its grant."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Final
 

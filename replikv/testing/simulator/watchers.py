@@ -1,7 +1,5 @@
 """Simulated watchers, which use the real watch API with random options."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import trio

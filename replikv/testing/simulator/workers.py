@@ -4,8 +4,6 @@ They cannot live in ``__main__``, because only forked workers can import that mo
 or macOS, or on any platform from Python 3.14 onward.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import gc
 import signal

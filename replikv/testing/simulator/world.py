@@ -1,7 +1,5 @@
 """Simulated time, which jumps from one event to the next. A single priority queue orders all events."""
 
-from __future__ import annotations
-
 import collections
 import heapq
 import math
@@ -18,7 +16,7 @@ EPOCH: Final = 1_700_000_000
 SKEW_S: Final = 0.2
 """The maximum error of a host's wall clock."""
 
-Script: TypeAlias = Generator[float, None, None]
+Script: TypeAlias = Generator[float]
 """A generator that performs a sequence of steps, and yields the number of seconds to wait between them."""
 
 

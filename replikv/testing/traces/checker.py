@@ -19,8 +19,6 @@ also compares the state on lines where the specification does not (``Replicate``
 a message that was never sent.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import json
@@ -64,7 +62,7 @@ def check_trace(lines: Iterable[str]) -> Verdict:
             event = json.loads(line)
             event = event.get("event", event)
             str(event["name"]), str(event["nid"])
-        except (ValueError, KeyError, TypeError, AttributeError):
+        except ValueError, KeyError, TypeError, AttributeError:
             return Verdict(number, number, f"not a valid event: {line[:80]!r}")
         events.append(event)
     number = 0

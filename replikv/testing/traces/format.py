@@ -1,7 +1,5 @@
 """The trace format: expresses node ids, messages and membership changes in etcd-io/raft's terms."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Any, Final
 

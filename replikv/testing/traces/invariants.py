@@ -4,8 +4,6 @@ Each log position stores a prefix number alongside its entry. Two logs have the 
 they are identical up to that position, so comparing two prefixes takes a single integer comparison.
 """
 
-from __future__ import annotations
-
 import bisect
 import collections
 import dataclasses

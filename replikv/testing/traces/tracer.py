@@ -35,8 +35,6 @@ up to that point are valid. The following events cannot be translated:
 - a node learns of several committed changes at once, and no majority of the voters it knows has all committed entries
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

@@ -2,8 +2,6 @@
 
 # ruff: noqa: SIM300, ARG001, ARG005 - assertions read expected == actual; callbacks have unused parameters
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from typing import Final
@@ -167,7 +165,7 @@ class ChannelSuite(TransportFixture):
             async def keep_what_breaks(node_id: str, channel: Channel) -> None:
                 try:
                     await echo(node_id, channel)
-                except (trio.BrokenResourceError, trio.ClosedResourceError):
+                except trio.BrokenResourceError, trio.ClosedResourceError:
                     broken.append(node_id)
                     raise
 

@@ -2,8 +2,6 @@
 
 # ruff: noqa: ARG002, ARG005 - overridden methods and callbacks have unused parameters
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

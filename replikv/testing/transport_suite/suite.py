@@ -2,8 +2,6 @@
 
 # ruff: noqa: SIM300, ARG001, ARG005 - assertions read expected == actual; callbacks have unused parameters
 
-from __future__ import annotations
-
 import functools
 
 import trio

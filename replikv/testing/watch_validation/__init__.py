@@ -37,8 +37,6 @@ Every line has ``watcher``, ``stream`` and ``event``. A ``begin`` line has the w
 ``validation`` compares the two.
 """
 
-from __future__ import annotations
-
 from replikv.testing.watch_validation.history import ChangeHistory, HistoryChange
 from replikv.testing.watch_validation.streams import (
     StreamEvent,

@@ -1,7 +1,5 @@
 """``python -m replikv.testing.watch_validation FILE...``: check that recorded watch streams agree on one history."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The map's changes, indexed by revision, against which watch streams are validated."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterable, Mapping
 from typing import Any, Final

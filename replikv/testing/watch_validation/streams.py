@@ -1,7 +1,5 @@
 """Classes and a JSON Lines format for watch streams. A stream is the recorded sequence of events from one watch."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import os

@@ -17,8 +17,6 @@ A stream can end after any change, because its reader may stop or be killed. Its
 incomplete, unless a progress event or an error confirms that the revision is complete.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterable
 from typing import Any, Final

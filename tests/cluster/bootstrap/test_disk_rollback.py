@@ -1,7 +1,5 @@
 """A peer whose disk was rolled back rejoins automatically, and does not count towards a quorum until it has."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import shutil

@@ -1,7 +1,5 @@
 """Processes with random names use ``expect=`` to bootstrap exactly one cluster."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

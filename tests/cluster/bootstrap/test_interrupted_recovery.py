@@ -1,7 +1,5 @@
 """A quorum recovery by a survivor whose disk was rolled back, and which has the only copy of the data."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

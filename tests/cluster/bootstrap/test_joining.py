@@ -1,7 +1,5 @@
 """Peers that join a running cluster: with and without a disk, interrupted, waiting, and rejected."""
 
-from __future__ import annotations
-
 import functools
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A second process that runs on a clone of a member's data directory."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """An ephemeral cluster recovers once a majority of its voters is gone for good, and at no other time."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from structlog.testing import capture_logs

@@ -1,7 +1,5 @@
 """A quorum recovery revokes all leases, but a worker may have had a leader more recently than its host's peer."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 

@@ -1,7 +1,5 @@
 """A peer detects a disk rollback while its disk is too full to record it."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 

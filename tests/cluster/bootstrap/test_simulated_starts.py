@@ -1,7 +1,5 @@
 """Startup scenarios that depend on the order of events, run with simulated processes."""
 
-from __future__ import annotations
-
 import math
 import sys
 

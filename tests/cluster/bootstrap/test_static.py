@@ -4,8 +4,6 @@ lost disk.
 As long as one of the listed members has the data, two clusters never accept writes side by side.
 """
 
-from __future__ import annotations
-
 import random
 import shutil
 

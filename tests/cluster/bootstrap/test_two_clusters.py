@@ -1,7 +1,5 @@
 """Two clusters on one network never exchange data, however their addresses are reassigned."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from collections.abc import AsyncIterator

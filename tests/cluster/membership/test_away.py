@@ -1,7 +1,5 @@
 """A peer that was down while all the other members were replaced."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A pod gives up its vote within its shutdown timeout, even if the leader is busy with other membership changes."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

@@ -1,7 +1,5 @@
 """Failed operations are retried with backoff, and error messages name the cause."""
 
-from __future__ import annotations
-
 import errno
 import os
 import runpy

@@ -1,7 +1,5 @@
 """Peers are added, promoted, replaced and removed while the cluster is running."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Voters connect to all members, and learners only to voters. Other connections are opened when they are needed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

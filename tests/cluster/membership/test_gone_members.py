@@ -1,7 +1,5 @@
 """Members that stay unreachable are removed automatically, and can rejoin."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Clusters stay separate, each node id is bound to one incarnation, and a peer that lost its disk is refused."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 

@@ -2,8 +2,6 @@
 
 # ruff: noqa: PT012  # a whole block raises
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Peers without a disk lose their state when their process exits, and automatically rejoin as learners."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 import trio.testing

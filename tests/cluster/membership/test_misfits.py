@@ -1,7 +1,5 @@
 """``doctor()`` reports a misconfigured member, both on that member and on the others."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A peer that restarts at a new address announces it, and the others dial that address from then on."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import AsyncIterator

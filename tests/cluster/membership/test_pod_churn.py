@@ -1,7 +1,5 @@
 """Seeded sequences of everything that happens to a Deployment. The data survives, and no fencing token is reused."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import string

@@ -1,7 +1,5 @@
 """Ephemeral members keep their data and their quorum while workers and pods are replaced."""
 
-from __future__ import annotations
-
 import random
 import shutil
 

@@ -1,7 +1,5 @@
 """Rolling restarts, replacements and scaling: when it is safe to stop the next peer."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Removing one or several members: the errors that they get, and the outcome of a change when the leader is lost."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -115,7 +113,7 @@ async def test_pending_calls_of_a_removed_peer_have_correct_outcomes(autojump_cl
                 done.append(number)
             except OutcomeUnknownError:
                 unknown.append(number)
-            except (ClusterClosedError, UnavailableError):
+            except ClusterClosedError, UnavailableError:
                 refused.append(number)
 
         async with trio.open_nursery() as nursery:

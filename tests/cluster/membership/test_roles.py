@@ -1,7 +1,5 @@
 """Which members vote: up to the maximum, in different zones, and lost voters are replaced automatically."""
 
-from __future__ import annotations
-
 import functools
 from pathlib import Path
 

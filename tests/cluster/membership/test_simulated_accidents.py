@@ -1,7 +1,5 @@
 """Coinciding faults: disks hang, are lost or come back while other members lag or are partitioned."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import math

@@ -1,7 +1,5 @@
 """A pod that gives up its vote never leaves the quorum to a pod that is dead or cannot write."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 

@@ -2,8 +2,6 @@
 stops before applying it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 

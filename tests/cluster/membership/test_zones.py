@@ -1,7 +1,5 @@
 """A cluster in three zones survives the loss of any one of them, however its members came and went."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs ``programs/application.py`` in processes of any release, and kills, pauses and stops them."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Checks the results that ``programs/application.py`` reported, and a replica's final state, against the manual."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """A real Kubernetes API server and scheduler on loopback. There are no kubelets or controllers, so no pod ever runs."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import secrets

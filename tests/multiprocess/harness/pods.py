@@ -1,7 +1,5 @@
 """Pods without Kubernetes or root: each is a gunicorn with its own loopback address, directory and process group."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import itertools

@@ -1,7 +1,5 @@
 """Peers in their own processes, with TCP and disks, which a test can kill, stop and start again."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

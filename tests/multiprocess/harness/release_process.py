@@ -1,7 +1,5 @@
 """Runs a peer with the package of any release, and exchanges lines of JSON with it."""
 
-from __future__ import annotations
-
 import json
 import os
 import queue

@@ -1,7 +1,5 @@
 """Runs a small application under real servers, and reports what each of its processes did."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import json

@@ -4,8 +4,6 @@ It answers once the cluster has started, and then once for each request, whose `
 and its arguments. The program's argument is a JSON object of settings.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -6,8 +6,6 @@ acknowledged write: ``{"acknowledged": {key: value}}``; of what clients of a wor
 removed from the cluster it says so, ``{"removed": ...}``, and ends. It dies when its parent does.
 """
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import itertools
@@ -18,11 +16,11 @@ import signal
 import sys
 import time
 from pathlib import Path
-from pipes import read_lines
 from typing import Any
 
 import structlog
 import trio
+from pipes import read_lines
 from turns import Contender
 from workload import HistoryFile, Workload
 

@@ -1,7 +1,5 @@
 """Many peers without a disk in one process, each of which joins by itself. The commands are as in ``child.py``."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -4,8 +4,6 @@ It is configured by ``from_env()``. With the argument ``fork``, the worker is a 
 cluster, as under ``gunicorn --preload``.
 """
 
-from __future__ import annotations
-
 import base64
 import collections
 import contextlib

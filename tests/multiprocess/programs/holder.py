@@ -5,8 +5,6 @@ is out: so ``kill -9`` hides nothing that counts. Times are of CLOCK_MONOTONIC, 
 clock of this process's event loop has been told to show.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -18,7 +18,7 @@ async def answer(cluster: Cluster, items: dict[str, Any], snapshot: bool) -> Non
         if items:
             await cluster.store.update(items)
         await cluster.store.barrier()
-    except (UnavailableError, OutcomeUnknownError):
+    except UnavailableError, OutcomeUnknownError:
         tell()
         return
     if snapshot:

@@ -6,8 +6,6 @@ A line of the file has a port of 127.0.0.1, and the host names that lead there, 
 several ports. The file is read at each look-up.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import runpy
 import socket

@@ -1,7 +1,5 @@
 """Reads the pipes between a test and its child processes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable

@@ -4,8 +4,6 @@ POD_NAME is its host name. The file POD_DNS has a host name and an IP address on
 no other name resolves, except localhost. POD_SETTINGS is a JSON object of settings.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import json
 import os

@@ -4,8 +4,6 @@ Work comes in rounds: between two of them nothing runs that the round began, and
 So what is left is what was left behind.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import json

@@ -1,7 +1,5 @@
 """Processes that compete for a leadership, and record the times at which each of them led."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import random

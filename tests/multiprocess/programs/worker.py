@@ -3,8 +3,6 @@
 Of each item it writes a line before and after everything that counts, so ``kill -9`` hides nothing of it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -4,8 +4,6 @@ The histories of several processes make one: their times are from one clock (CLO
 checker of linearizability judges them together.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

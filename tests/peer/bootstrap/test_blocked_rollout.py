@@ -1,7 +1,5 @@
 """A new pod that is waiting for crash-looping old pods tells the operator how to unblock the rollout."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from structlog.testing import capture_logs

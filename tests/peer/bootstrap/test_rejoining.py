@@ -1,7 +1,5 @@
 """The rules that decide whether a peer stays in its cluster, rejoins or stops, checked in every situation."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 

@@ -1,7 +1,5 @@
 """Lease requests to the leader are retried until they are answered, and each task gets exactly one response."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 import trio.testing

@@ -2,8 +2,6 @@
 revokes.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 

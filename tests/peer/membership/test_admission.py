@@ -1,7 +1,5 @@
 """Which peers may connect, based on their cluster id, their node id and the incarnation that is bound to it."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

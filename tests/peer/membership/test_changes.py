@@ -1,7 +1,5 @@
 """Requested membership changes: which are already fulfilled, which are invalid, and what is proposed."""
 
-from __future__ import annotations
-
 import pytest
 
 from replikv.peer.membership.attributes import LEARNER

@@ -1,7 +1,5 @@
 """Membership requests and responses round-trip on the wire, and malformed frames are rejected."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """The membership changes that a leader makes automatically, on a Raft core that the test drives step by step."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping
 from random import Random

@@ -1,7 +1,5 @@
 """Which members should vote, and which voter changes would lose the quorum."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import random

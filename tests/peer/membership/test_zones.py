@@ -1,7 +1,5 @@
 """How the leader spreads votes over zones, when a learner stops waiting for one, and what ``doctor()`` reports."""
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import itertools

@@ -1,7 +1,5 @@
 """``doctor()`` reports ephemeral members that DNS does not list, and raises no false alarms."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from support.pods import QUICK, RECOVERY_S, deployment

@@ -1,7 +1,5 @@
 """The findings that ``doctor()`` derives from observations of a peer."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from typing import Any

@@ -1,7 +1,5 @@
 """The metrics of a peer: what is counted, and when."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

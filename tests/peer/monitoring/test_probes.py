@@ -1,7 +1,5 @@
 """What ``healthy()`` and ``ready()`` report to liveness and readiness probes."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 

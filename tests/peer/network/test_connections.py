@@ -1,7 +1,5 @@
 """How a peer handles incoming connections and channels."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

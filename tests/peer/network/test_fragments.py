@@ -1,7 +1,5 @@
 """Messages that are larger than a frame arrive complete and unchanged, or not at all."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

@@ -1,7 +1,5 @@
 """The encoding of messages between peers: every message is decoded unchanged, and all other bytes are rejected."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 

@@ -1,8 +1,6 @@
 """A peer's session with a replica. The test controls its log: which commands are handed over, and when they are
 applied."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Iterable, Iterator

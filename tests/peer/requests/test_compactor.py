@@ -1,7 +1,5 @@
 """When the leader compacts the history, and up to which revision."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Determining a command's outcome with a SEAL, which goes through the log and may be lost, duplicated or delayed."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """A peer's session and its commands: sending, retries, cancellation, timeouts and session eviction."""
 
-from __future__ import annotations
-
 import functools
 import random
 from collections.abc import Callable

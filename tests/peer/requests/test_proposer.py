@@ -1,7 +1,5 @@
 """How commands reach the log: the leader packs them into entries, followers forward them, and refusals are explicit."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Rounds of linearizable reads: which waiting tasks share a round, and when they continue."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 import trio.testing

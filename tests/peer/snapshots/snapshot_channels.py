@@ -1,7 +1,5 @@
 """Both ends of a snapshot transfer, over channels in memory that break on request."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 
 import trio
@@ -114,7 +112,7 @@ class Follower:
             header = decode(await channel.receive(), sender, "b")
             assert isinstance(header, SnapshotHeader)
             await self.receiver.receive(sender, channel, header)
-        except (trio.BrokenResourceError, trio.ClosedResourceError, trio.EndOfChannel):
+        except trio.BrokenResourceError, trio.ClosedResourceError, trio.EndOfChannel:
             pass  # as a transport does
         finally:
             await channel.aclose()

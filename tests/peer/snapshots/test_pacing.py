@@ -1,7 +1,5 @@
 """The shared bandwidth limit for snapshot transfers, and the queue for send slots."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 import trio.testing

@@ -1,7 +1,5 @@
 """Receiving a snapshot: it is installed completely or not at all, and no sender can block the receiver forever."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Sending snapshots: one report for each transfer, a limited number at a time, and a limited rate."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable, Iterator
 

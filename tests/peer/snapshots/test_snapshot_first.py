@@ -1,7 +1,5 @@
 """The first snapshot of a joining process: its storage has it completely, or stays empty."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

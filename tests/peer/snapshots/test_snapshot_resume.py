@@ -1,8 +1,6 @@
 """If a sender is lost, the received chunks are kept for a while, and the next sender of the same snapshot sends only
 the rest."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import pytest

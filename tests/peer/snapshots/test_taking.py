@@ -1,7 +1,5 @@
 """When a snapshot is due, which entries are deleted after it, and that writing it does not block other tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Typed maps of msgspec Structs and pydantic models: as strict as those of dataclasses."""
 
-from __future__ import annotations
-
 import collections
 import datetime
 import decimal

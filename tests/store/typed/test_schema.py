@@ -2,8 +2,6 @@
 
 # ruff: noqa: DTZ001, RUF009, UP007, UP045  # forms that users write are what is tested
 
-from __future__ import annotations
-
 import dataclasses
 import datetime
 import decimal

@@ -1,7 +1,5 @@
 """Typed maps: the store's API for instances of one class, including its static types."""
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import math

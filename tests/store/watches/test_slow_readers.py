@@ -1,7 +1,5 @@
 """Watches with slow or idle readers: buffering, coalescing, and progress notifications."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

@@ -1,7 +1,5 @@
 """Subscriptions: change callbacks that each run in their own task."""
 
-from __future__ import annotations
-
 import functools
 
 import pytest

@@ -1,7 +1,5 @@
 """Watches: every committed change, once, in order, without a gap."""
 
-from __future__ import annotations
-
 import contextlib
 import weakref
 from collections.abc import Callable

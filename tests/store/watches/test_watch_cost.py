@@ -1,7 +1,5 @@
 """The cost of watches: ten thousand of them add little to a put, and each takes little memory."""
 
-from __future__ import annotations
-
 import sys
 import tracemalloc
 

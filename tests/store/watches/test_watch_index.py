@@ -1,7 +1,5 @@
 """The index finds the key, prefix and range watches of a changed key, after any sequence of additions and removals."""
 
-from __future__ import annotations
-
 import random
 import time
 from typing import Any, TypeAlias

@@ -4,8 +4,6 @@
 ordered, unique, atomic, reliable and resumable. It also checks previous values, ``created`` flags and filters.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Iterable

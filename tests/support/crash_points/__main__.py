@@ -1,7 +1,5 @@
 """Search the crash points of some scenarios, or replay one point with a transcript."""
 
-from __future__ import annotations
-
 import argparse
 import collections
 import gc

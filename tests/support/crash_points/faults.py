@@ -1,7 +1,5 @@
 """The faults that the search injects at a point, and the documented exceptions that limit what it can expect."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 from collections.abc import Callable, Iterable

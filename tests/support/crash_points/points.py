@@ -1,7 +1,5 @@
 """Reports each disk change and each send of a simulated process, right after it has happened."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A scenario prepares a cluster and runs its procedure in ``with trial.procedure()
 point in that block, so it starts the procedure in one step and then only waits.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Mapping
 

@@ -1,7 +1,5 @@
 """Lists the points of a scenario, and runs it with a fault at one of them."""
 
-from __future__ import annotations
-
 import dataclasses
 import shlex
 import traceback

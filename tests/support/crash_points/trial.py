@@ -1,7 +1,5 @@
 """One run of a scenario, with at most one fault, and the checks that every run must pass."""
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import itertools

@@ -4,8 +4,6 @@ Random faults show that nothing bad happens. They rarely show that the right thi
 election tends to make up for the step that a bug skipped. In a drill, nothing else happens that could mask the bug.
 """
 
-from __future__ import annotations
-
 from replikv.testing.simulator.drills import leaders, members, requests
 from replikv.testing.simulator.drills.cluster import DrillCluster
 from replikv.testing.simulator.drills.expiry import ExpiryDrill

@@ -1,7 +1,5 @@
 """Client calls that are in flight while a drill (a scripted failure scenario) disrupts the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Shared steps for drills (scripted failure scenarios), and the health check that runs between drills."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable
 from typing import Final

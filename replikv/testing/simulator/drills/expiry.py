@@ -1,7 +1,5 @@
 """A drill that takes unrenewed leases through every kind of leader change, while the invariants check both bounds."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 They cover each way of losing a leader that docs/clustering.md lists.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 

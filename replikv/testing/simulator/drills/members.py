@@ -1,7 +1,5 @@
 """Scripted scenarios in which members stop, change address or are replaced."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from functools import partial

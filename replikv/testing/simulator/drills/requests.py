@@ -1,7 +1,5 @@
 """Scripted scenarios that test joint configurations, and membership requests that must be rejected."""
 
-from __future__ import annotations
-
 from replikv.errors import ConfigurationError, ReplikvError, UnavailableError, WrongClusterError
 from replikv.raft.membership import ChangeKind, MemberChange, MembershipChange, Transition
 from replikv.testing.simulator.drills.calls import InFlightCalls

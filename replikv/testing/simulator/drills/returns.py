@@ -3,8 +3,6 @@
 docs/clustering.md describes the expected outcomes.
 """
 
-from __future__ import annotations
-
 import sys
 
 from replikv.errors import ReplikvError

@@ -11,8 +11,6 @@ and any options that this requires. The function's docstring starts with "Bug: "
 Each module contains the bugs for one component of a peer.
 """
 
-from __future__ import annotations
-
 import importlib
 import pkgutil
 

@@ -1,7 +1,5 @@
 """Planted bugs in bootstrap and cluster identity."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from replikv.peer.bootstrap.expect import ExpectBootstrap

@@ -1,7 +1,5 @@
 """The catalogue of planted bugs, with functions to register a bug, activate it, and find a seed that detects it."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

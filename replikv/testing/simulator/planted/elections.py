@@ -1,7 +1,5 @@
 """Planted bugs in elections: terms, votes, campaigns and their persistent state."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from replikv.raft import elections, leader, progress

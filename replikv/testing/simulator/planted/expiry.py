@@ -1,7 +1,5 @@
 """Planted bugs that make leases and keys with a TTL expire too early or too late."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from typing import Final

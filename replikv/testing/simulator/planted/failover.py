@@ -1,7 +1,5 @@
 """Planted bugs in how peers react to losing the connection to their leader."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from replikv.raft import elections, failover

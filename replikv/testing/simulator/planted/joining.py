@@ -1,7 +1,5 @@
 """Planted bugs in how peers join, rejoin, change address and are removed."""
 
-from __future__ import annotations
-
 from replikv.errors import RemovedError
 from replikv.peer.bootstrap import rejoining
 from replikv.peer.bootstrap.disk_rollback import RollbackCheck

@@ -1,7 +1,5 @@
 """Planted bugs in leases, and in how the leader tracks their deadlines."""
 
-from __future__ import annotations
-
 import math
 
 from replikv.machine import history

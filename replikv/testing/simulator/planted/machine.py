@@ -1,7 +1,5 @@
 """Planted bugs in the replicated state: the map, its history, transactions, sessions and snapshots."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Planted bugs in membership changes, joint configurations and learners."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from replikv.raft import changer, leader, progress, reconfiguration

@@ -1,7 +1,5 @@
 """Planted bugs in linearizable reads, using either ReadIndex or a read lease."""
 
-from __future__ import annotations
-
 import math
 
 from replikv.peer.driver import Driver

@@ -1,7 +1,5 @@
 """Planted bugs in the log, log replication and the commit index."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from replikv.peer.requests.proposals import Proposals

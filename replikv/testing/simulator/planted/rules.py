@@ -1,7 +1,5 @@
 """Planted bugs in the rules that go beyond the Raft paper. Each one reproduces a real replikv bug."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

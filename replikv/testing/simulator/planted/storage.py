@@ -1,7 +1,5 @@
 """Planted bugs in the write-ahead log, snapshots and disk I/O."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, Final
 

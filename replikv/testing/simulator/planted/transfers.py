@@ -1,7 +1,5 @@
 """Planted bugs in snapshot transfers."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 from typing import Any

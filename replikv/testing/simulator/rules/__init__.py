@@ -4,8 +4,6 @@ Most bugs in these rules cause visible harm only after two or three further faul
 function that makes a decision, and compares that decision with the simulator's ground truth.
 """
 
-from __future__ import annotations
-
 from replikv.testing.simulator.patching import Patch
 from replikv.testing.simulator.rules.admission import AdmissionChecks
 from replikv.testing.simulator.rules.jobs import JobChecks

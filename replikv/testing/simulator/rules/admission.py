@@ -1,7 +1,5 @@
 """Checks for cluster bootstrap, handshake (hello) messages, and which senders a peer accepts frames from."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 from collections.abc import Sequence

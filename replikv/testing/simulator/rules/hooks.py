@@ -1,7 +1,5 @@
 """Hooks that attach checks to the methods of peer classes."""
 
-from __future__ import annotations
-
 import abc
 import inspect
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tells the checks in ``job_records.py`` which records of a run were made before its function had finished."""
 
-from __future__ import annotations
-
 from replikv import Store
 from replikv.recipes.jobs import records
 from replikv.recipes.jobs.attempts import Attempt

@@ -1,7 +1,5 @@
 """Checks for how a leader gains and keeps leadership, and for its responses to lease requests."""
 
-from __future__ import annotations
-
 from replikv.peer.driver import Driver
 from replikv.peer.leases.messages import LeaseMessages
 from replikv.peer.leases.server import LeaseServer

@@ -1,7 +1,5 @@
 """Checks for how a peer catches up, quiesces, holds leases, rejoins and shuts down."""
 
-from __future__ import annotations
-
 from replikv.cluster.lifecycle import Lifecycle
 from replikv.errors import RemovedError
 from replikv.peer.bootstrap.decisions import Decisions

@@ -6,8 +6,6 @@ Most of these decisions matter only at rare moments, such as a shutdown in the m
 no side effects, so they can also be checked at any other time.
 """
 
-from __future__ import annotations
-
 import math
 
 from replikv.peer.bootstrap.expect import dns_staleness_max_s

@@ -1,7 +1,5 @@
 """Checks for quorum recovery and continuous backup."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from replikv.machine.envelope import unpack_commands

@@ -1,7 +1,5 @@
 """Checks for a leader's decisions about who votes, who is removed and who leads next."""
 
-from __future__ import annotations
-
 import collections
 import math
 from typing import Final

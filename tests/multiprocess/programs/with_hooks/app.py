@@ -1,7 +1,5 @@
 """Feature flags in all workers of gunicorn: ``gunicorn --workers 4 app:app``, with or without ``--preload``."""
 
-from __future__ import annotations
-
 import flask
 
 from replikv.blocking import Cluster

@@ -1,7 +1,5 @@
 """Feature flags in all workers of uvicorn: ``uvicorn --workers 4 asgi:app``."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal
