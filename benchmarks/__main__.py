@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 import replikv
 from benchmarks.children import ChildFailedError
@@ -37,7 +37,7 @@ from benchmarks.svg import draw
 from benchmarks.tails import measure_tails
 from benchmarks.workers import measure_workers
 
-Measure: TypeAlias = Callable[[Path, argparse.Namespace], Sequence[Section]]
+type Measure = Callable[[Path, argparse.Namespace], Sequence[Section]]
 """A function that runs a benchmark in an empty directory."""
 
 

@@ -19,7 +19,7 @@ from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Final, NamedTuple, Self, TypeAlias
+from typing import Any, Final, NamedTuple, Self
 
 import structlog
 import trio
@@ -43,9 +43,9 @@ ANSWER_TIMEOUT_S: Final = 300.0
 END_TIMEOUT_S: Final = 5.0
 """How long a child may take to close its cluster before it is killed."""
 
-Commands: TypeAlias = Mapping[str, Callable[..., Awaitable[Any]]]
+type Commands = Mapping[str, Callable[..., Awaitable[Any]]]
 """Maps a child's command names to async functions. Arguments and results are pickled."""
-Pipe: TypeAlias = "Connection[Any, Any]"
+type Pipe = Connection[Any, Any]
 
 
 class ChildFailedError(Exception):

@@ -9,7 +9,7 @@ import os
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 from benchmarks.children import Commands, Pipe, answer_asyncio
 from replikv.aio import Cluster
@@ -24,7 +24,7 @@ VALUE: Final = b"x" * 100
 MAP_KEYS: Final = tuple(f"k/{number}" for number in range(70))
 """The keys that requests write."""
 
-Operation: TypeAlias = Callable[[], Awaitable[object]]
+type Operation = Callable[[], Awaitable[object]]
 
 
 class Worker(contextlib.AsyncExitStack):

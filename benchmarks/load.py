@@ -6,7 +6,7 @@ import itertools
 import threading
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from typing import Final, TypeAlias
+from typing import Final
 
 import trio
 
@@ -98,7 +98,7 @@ class Load:
         return Window(len(found), elapsed_s, found[len(found) // 2], found[int(len(found) * 0.99)])
 
 
-Gather: TypeAlias = Callable[[Callable[[], Awaitable[None]], int], Awaitable[None]]
+type Gather = Callable[[Callable[[], Awaitable[None]], int], Awaitable[None]]
 """A function that runs an async function in the given number of concurrent tasks."""
 
 

@@ -22,7 +22,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import cbor2
 import trio
@@ -53,10 +53,8 @@ It holds the number of the last batch that the follower synced, and the length o
 """
 _PUT: Final = 1
 
-T = TypeVar("T")
 
-
-class Mailbox(Generic[T]):
+class Mailbox[T]:
     """A queue with a single consumer task, which takes all pending items in one batch."""
 
     def __init__(self) -> None:

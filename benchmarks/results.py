@@ -4,11 +4,11 @@ import dataclasses
 import math
 import textwrap
 from collections.abc import Sequence
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 __all__ = ["Bars", "Cell", "Curve", "Point", "Section", "percentile", "table", "text_of"]
 
-Cell: TypeAlias = str | int | float | None
+type Cell = str | int | float | None
 """A table cell. None means that there is no measurement."""
 
 WIDTH: Final = 120

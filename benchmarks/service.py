@@ -7,7 +7,7 @@ import statistics
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from benchmarks.children import Child
 from benchmarks.deployment import Deployment, deployments
@@ -69,7 +69,7 @@ class _Series(NamedTuple):
     callback: bool
 
 
-_Latencies: TypeAlias = Mapping[_Series, Sequence[float]]
+type _Latencies = Mapping[_Series, Sequence[float]]
 
 
 def measure_service(directory: Path, effort: Effort, *, baseline: Path | None = None) -> list[Section]:

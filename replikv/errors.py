@@ -36,8 +36,6 @@
 WouldBlock and ClosedResourceError are trio's classes, which every API exports. They are not part of this hierarchy.
 """
 
-from typing import TypeVar
-
 __all__ = [
     "AddressError",
     "AuthenticationError",
@@ -314,10 +312,7 @@ class InternalError(ReplikvError, AssertionError):
     """
 
 
-_E = TypeVar("_E", bound=ReplikvError)
-
-
-def with_cli_message(error: _E, message: str | None) -> _E:
+def with_cli_message[E: ReplikvError](error: E, message: str | None) -> E:
     """Attach an alternative message for the CLI to print, such as one that says ``--force`` instead of ``force=True``.
 
     Returns the same error.

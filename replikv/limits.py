@@ -9,7 +9,7 @@ import math
 import struct
 import time
 from dataclasses import dataclass
-from typing import ClassVar, Final, TypeAlias
+from typing import ClassVar, Final
 
 from replikv import Compare, ConfigurationError, Delete, QuotaExceededError, ReplikvError, Store, aio, blocking
 from replikv.blocking.bounded import BoundedAccess
@@ -46,7 +46,7 @@ SWEPT_KEYS: Final = 8
 _HEADER: Final = struct.Struct("<QQQ")
 _GROUP: Final = struct.Struct("<QQ")
 
-_Groups: TypeAlias = dict[int, int]
+type _Groups = dict[int, int]
 """Maps the Unix time in microseconds at which some hits stop counting to their total cost."""
 
 

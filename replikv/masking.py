@@ -10,7 +10,7 @@ import re
 import traceback
 import urllib.parse
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Final, Protocol
 
 from replikv.introspection.conversion import interpretations, may_be_json
 from replikv.introspection.fields import ATOMS, fields_of, is_secret, library_of
@@ -55,7 +55,7 @@ _GROUP_MARGIN: Final = re.compile(r"\n( {2,24}\| )")  # a traceback shows ten le
 _TOKEN: Final = re.compile(r"[A-Za-z0-9_.~+/=-]*")
 """The usual form of a key, of which a table may have thousands. Only a URL escapes any of these characters."""
 
-_KeyTest: TypeAlias = Callable[[Any, Any], bool] | None
+type _KeyTest = Callable[[Any, Any], bool] | None
 
 
 class HasSecrets(Protocol):

@@ -12,7 +12,7 @@ import functools
 import inspect
 import traceback
 from collections.abc import Callable, Iterator
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 try:
     from opentelemetry.trace import Span, SpanKind, StatusCode, Tracer, get_tracer
@@ -23,14 +23,13 @@ except ImportError as exc:
 
 __all__ = ["traced"]
 
-S = TypeVar("S")
 
 SINGLE_KEY_OPERATIONS: Final = ("put", "delete", "pop", "setdefault", "increment", "compare_and_set", "replace")
 TRACED_OPERATIONS: Final = (*SINGLE_KEY_OPERATIONS, "delete_prefix", "update", "txn", "transact")
 """The operations that are traced."""
 
 
-def traced(store: S, tracer: Tracer | None = None) -> S:
+def traced[S](store: S, tracer: Tracer | None = None) -> S:
     """Return a view of the store that records an OpenTelemetry span for each write.
 
     The span ends when the local replica has applied the write.

@@ -17,6 +17,7 @@ import re
 import subprocess
 import sys
 import typing
+from annotationlib import Format, call_evaluate_function
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final
@@ -142,8 +143,6 @@ FIELDS: Final = {
 }
 """The types of attributes whose type cannot be inferred from their assignment."""
 
-VARIABLES: Final = {"T": 'T = TypeVar("T")', "D": 'D = TypeVar("D")', "Ts": 'Ts = TypeVarTuple("Ts")'}
-
 
 @dataclasses.dataclass(frozen=True)
 class Api:
@@ -179,6 +178,11 @@ def package_of(name: str) -> str:
     return next(module.__name__ for module in (replikv, recipes, etcd) if hasattr(module, name))
 
 
+def signature_of(function: Any) -> inspect.Signature:
+    """Return a function's signature, with the source code of its annotations."""
+    return inspect.signature(function, annotation_format=Format.STRING)
+
+
 @functools.cache
 def imports_of(module: str) -> dict[str, str]:
     """Map each name used in a module to the module it comes from, or to "" if the name is itself a module."""
@@ -204,17 +208,12 @@ class Writer:
         self.module = module
         self.translator = translator
         self.imports: dict[str, set[str]] = {}
-        self.variables: set[str] = set()
 
     def write(self) -> str:
         """Return the module's source code."""
         members = {name: self.members(name) for name in MODULES[self.module]}
         base = self.write_shared_base(members)
         classes = "\n\n".join([*base, *(self.write_class(name, lines) for name, lines in members.items())])
-        if self.variables:
-            self.imports.setdefault("typing", set()).update(
-                "TypeVarTuple" if name == "Ts" else "TypeVar" for name in self.variables
-            )
         imports = [
             f"from {module} import {', '.join(sorted(found))}" if module else f"import {', '.join(sorted(found))}"
             for module, found in sorted(self.imports.items())
@@ -228,7 +227,6 @@ class Writer:
             "from replikv import etcd" if " etcd." in classes or "(etcd." in classes or "[etcd." in classes else "",
             "from replikv import recipes" if re.search(r"\brecipes\.", classes) else "",
             exports(MODULES[self.module]),
-            *(VARIABLES[name] for name in sorted(self.variables)),
             classes,
         ]
         return "\n".join(line for line in lines if line) + "\n"
@@ -265,9 +263,7 @@ class Writer:
     def annotation(self, text: str, function: Any) -> str:
         """Import the names used in an annotation, substituting this API's classes for the trio ones."""
         for name in set(re.findall(r"(?<![\w.\"'])[A-Za-z_]\w*", text)):
-            if name in VARIABLES:
-                self.variables.add(name)
-            elif name in MODULE_OF:
+            if name in MODULE_OF:
                 self.use(f"replikv.{self.api.name}.{MODULE_OF[name]}", name)
             elif name in replikv.__all__:
                 self.use("replikv", name)
@@ -276,6 +272,16 @@ class Writer:
             elif name in (found := imports_of(function.__module__)):
                 self.use(found[name], name)
         return text
+
+    def type_parameters(self, generic: Any) -> str:
+        """Return the source code of the type parameter list of a class or function, or "" if it has none."""
+        written = []
+        for variable in generic.__type_params__:
+            text = "*" * isinstance(variable, typing.TypeVarTuple) + variable.__name__
+            if bound := getattr(variable, "evaluate_bound", None):
+                text += f": {self.annotation(call_evaluate_function(bound, Format.STRING), generic)}"
+            written.append(text)
+        return f"[{', '.join(written)}]" if written else ""
 
     def trio_name(self, name: str) -> str:
         """Return the qualified name by which the generated module refers to a trio class."""
@@ -299,16 +305,16 @@ class Writer:
             bases = f"{self.use(f'{package}.mapping', 'Map')}[WrappedT, T]"
         else:
             bases = f"{self.use(f'{package}.base', 'Wrapper')}[WrappedT], {self.use('replikv.store.hints', 'Hints')}"
-        return [
-            f'WrappedT = {self.use("typing", "TypeVar")}("WrappedT", bound={self.use(parent, module)}.{base})',
-            _class_source(f"{base}({bases})", f'    """The members that {first} and {second} share."""', shared),
-        ]
+        variables = f"WrappedT: {self.use(parent, module)}.{base}{', T' if bases.endswith(', T]') else ''}"
+        docstring = f'    """The members that {first} and {second} share."""'
+        return [_class_source(f"{base}[{variables}]({bases})", docstring, shared)]
 
     def write_class(self, name: str, members: list[str]) -> str:
         source = trio_class(name)
         wrapped = self.trio_name(name) + ("[T]" if name == "TypedStore" else "")
         docstring = self.docstring(name, source.__doc__, self.class_timeout(name, source))
-        return _class_source(f"{name}({self.bases(name, source, wrapped)})", docstring, members)
+        header = f"{name}{self.type_parameters(source)}({self.bases(name, source, wrapped)})"
+        return _class_source(header, docstring, members)
 
     def members(self, name: str) -> list[str]:
         """Return the source code of each member of a class."""
@@ -329,7 +335,7 @@ class Writer:
                 f"def _enter(self) -> {manager}[{value}]:\n    return {self.block('lambda: self._wrapped', value)}"
             )
         if hasattr(source, "__anext__") and name not in BASES:
-            returns = self.annotation(inspect.signature(source.__anext__).return_annotation, source.__anext__)
+            returns = self.annotation(signature_of(source.__anext__).return_annotation, source.__anext__)
             lines.append(
                 f"{self.api.def_keyword} {self.api.next_method}(self) -> {returns}:\n"
                 f"{self.docstring(f'{name}.__anext__', source.__anext__.__doc__)}\n"
@@ -345,8 +351,7 @@ class Writer:
         if self.api.is_blocking and name in ("Store", "TypedStore"):
             return f"LocalReads[{wrapped}, {'T' if name == 'TypedStore' else 'Any'}]"
         if name in SHARED_BASES:
-            generic = f", {self.use('typing', 'Generic')}[T]" if name == "TypedStore" else ""
-            return f"{SHARED_BASES[name]}[{wrapped}]{generic}"
+            return f"{SHARED_BASES[name]}[{wrapped}]"
         if hasattr(source, "__aenter__"):
             value = self.value_of_block(inspect.unwrap(source.__aenter__))
             return f"{self.use(f'{package}.base', 'ContextManagerRecipe')}[{wrapped}, {value}]"
@@ -362,10 +367,10 @@ class Writer:
         return f"{self.use(f'{package}.base', kind)}[{wrapped}]"
 
     def value_of_block(self, function: Any) -> str:
-        return self.annotation(inspect.signature(function).return_annotation, function)
+        return self.annotation(signature_of(function).return_annotation, function)
 
     def constructor(self, name: str, source: type) -> str:
-        signature = inspect.signature(source.__init__)
+        signature = signature_of(source.__init__)
         first = next(iter(list(signature.parameters)[1:]))
         made = f"{self.trio_name(name)}({self.passed(signature)})"
         timeout = self.class_timeout(name, source) is not None
@@ -390,12 +395,12 @@ class Writer:
 
     def member(self, name: str, member: str, static: Any) -> str:
         if isinstance(static, property):
-            returns = inspect.signature(static.fget).return_annotation
+            returns = signature_of(static.fget).return_annotation
             return self.field(name, member, returns, static.__doc__, inspect.unwrap(static.fget))
         if isinstance(static, staticmethod):
             return f"{member} = staticmethod({self.trio_name(name)}.{member})"
         if isinstance(static, classmethod):  # an alternative constructor
-            signature = inspect.signature(getattr(trio_class(name), member))
+            signature = signature_of(getattr(trio_class(name), member))
             return (
                 f"@classmethod\ndef {member}(cls, {self.parameters(signature, static.__func__)})"
                 f" -> {self.use('typing', 'Self')}:\n{self.docstring(f'{name}.{member}', static.__doc__)}\n"
@@ -434,12 +439,13 @@ class Writer:
         )
 
     def def_line(self, member: str, function: Any) -> str:
-        signature = inspect.signature(function)
+        signature = signature_of(function)
         is_async = self.is_async(function)
         returns = self.returned(function)
         timeout = self.method_timeout(function) is not None
         define = self.api.def_keyword if is_async else "def"
-        return f"{define} {member}({self.parameters(signature, function, timeout=timeout)}) -> {returns}:"
+        parameters = self.parameters(signature, function, timeout=timeout)
+        return f"{define} {member}{self.type_parameters(function)}({parameters}) -> {returns}:"
 
     @staticmethod
     def is_async(function: Any) -> bool:
@@ -448,26 +454,26 @@ class Writer:
     @staticmethod
     def context_value(function: Any) -> str | None:
         """Return the type that the function's context manager yields, or None if it does not return one."""
-        returns = inspect.signature(function).return_annotation
+        returns = signature_of(function).return_annotation
         found = re.fullmatch(r"(?:AsyncGenerator|AbstractAsyncContextManager)\[(.*)\]", str(returns))
         return found[1] if found else returns if is_watch(str(returns)) else None
 
     @staticmethod
     def returns_iterator(function: Any) -> bool:
         """Return whether the function returns an iterator that waits for its items."""
-        return inspect.signature(function).return_annotation in ("Leaders", "EndpointWatch")
+        return signature_of(function).return_annotation in ("Leaders", "EndpointWatch")
 
     def returned(self, function: Any) -> str:
         value = self.context_value(function)
         if value is None:
-            return self.annotation(inspect.signature(function).return_annotation, function)
+            return self.annotation(signature_of(function).return_annotation, function)
         if is_watch(value):
             change = self.annotation("Change" if value == "Watch[Change]" else "TypedChange[T]", function)
             return f"{self.use(f'replikv.{self.api.name}.watches', 'Watch')}[{change}]"
         return f"{self.use('contextlib', self.api.manager_type)}[{self.annotation(value, function)}]"
 
     def forwarding_call(self, name: str, member: str, function: Any) -> str:
-        signature = inspect.signature(function)
+        signature = signature_of(function)
         target = f"self._wrapped.{member}"
         passed = self.passed(signature)
         value = self.context_value(function)
@@ -592,8 +598,7 @@ PACKAGE_NOTES: Final = {
 Any asyncio event loop works, including uvloop.
 
 Losing a lock, lease or leadership cancels only the task that entered its block. If the body continues in another task,
-as it can in a fixture or an async generator, check ``remaining_s`` yourself. For the same reason, prefer
-``asyncio.timeout`` to ``asyncio.wait_for``, which creates a new task on Python 3.11.""",
+as it can in a fixture or an async generator, check ``remaining_s`` yourself.""",
     "blocking": """\
 Copy the map with ``dict(store.items())``, which sees a single revision. By contrast, ``dict(store)`` reads one key at a
 time, and raises KeyError if a key is deleted during the copy.

@@ -14,8 +14,7 @@ The peer runs in a background thread, so it keeps working while the application 
 Any asyncio event loop works, including uvloop.
 
 Losing a lock, lease or leadership cancels only the task that entered its block. If the body continues in another task,
-as it can in a fixture or an async generator, check ``remaining_s`` yourself. For the same reason, prefer
-``asyncio.timeout`` to ``asyncio.wait_for``, which creates a new task on Python 3.11.
+as it can in a fixture or an async generator, check ``remaining_s`` yourself.
 """
 
 from replikv import (

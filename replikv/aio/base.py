@@ -6,7 +6,7 @@ import math
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, Never, ParamSpec, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Never, Self, cast, overload
 
 import trio
 
@@ -34,13 +34,8 @@ __all__ = [
     "unwrap",
 ]
 
-WrappedT = TypeVar("WrappedT")
-P = ParamSpec("P")
-T = TypeVar("T")
-V = TypeVar("V")
 
-
-class Wrapper(BaseWrapper[Caller, WrappedT]):
+class Wrapper[WrappedT](BaseWrapper[Caller, WrappedT]):
     """An asyncio wrapper around a trio object."""
 
     __slots__ = ()
@@ -48,11 +43,11 @@ class Wrapper(BaseWrapper[Caller, WrappedT]):
     def __repr__(self) -> str:
         return f"<replikv.aio: {self._wrapped!r}>"
 
-    async def _call(self, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def _call[**P, T](self, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call an async method of the trio object. If the peer's thread is stalled, fail after the request timeout."""
         return cast("T", await self._submit(function, args, kwargs, self._caller.settings.request_timeout_s))
 
-    async def _wait(self, function: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T:
+    async def _wait[**P, T](self, function: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T:
         """Like ``_call``, but for a method without a timeout: keep waiting even if the peer is stalled."""
         return cast("T", await self._submit(function, args, kwargs, math.inf))
 
@@ -61,15 +56,15 @@ class Wrapper(BaseWrapper[Caller, WrappedT]):
     ) -> Awaitable[Any]:
         return self._caller.call(function, args, kwargs, stall_timeout_s)
 
-    def _converting(self, typed: replikv.TypedStore[V]) -> replikv.TypedStore[V]:
+    def _converting[V](self, typed: replikv.TypedStore[V]) -> replikv.TypedStore[V]:
         """Return a view of a typed map that converts values in this task, and sends only plain data to the peer."""
         self._caller.check().peer_loop.check_running()
         return calling_through(typed, self._call)
 
     @overload
-    def _block(self, manager: Callable[[], AbstractAsyncContextManager[V]]) -> AbstractAsyncContextManager[V]: ...
+    def _block[V](self, manager: Callable[[], AbstractAsyncContextManager[V]]) -> AbstractAsyncContextManager[V]: ...
     @overload
-    def _block(
+    def _block[V, T](
         self, manager: Callable[[], AbstractAsyncContextManager[V]], wrap: Callable[[Caller, V], T]
     ) -> AbstractAsyncContextManager[T]: ...
     def _block(
@@ -79,7 +74,7 @@ class Wrapper(BaseWrapper[Caller, WrappedT]):
         return AsyncioBlock(self._caller, manager, wrap)
 
 
-def unwrap(obj: Any, kind: type[WrappedT]) -> WrappedT:
+def unwrap[WrappedT](obj: Any, kind: type[WrappedT]) -> WrappedT:
     """Return the trio object inside a wrapper. Raise ConfigurationError unless it is an instance of ``kind``."""
     if isinstance(obj, Wrapper) and isinstance(obj._wrapped, kind):
         return obj._wrapped
@@ -89,7 +84,7 @@ def unwrap(obj: Any, kind: type[WrappedT]) -> WrappedT:
     )
 
 
-class RecipeWrapper(Wrapper[WrappedT]):
+class RecipeWrapper[WrappedT](Wrapper[WrappedT]):
     """A wrapper around a recipe (a coordination primitive, such as a lock).
 
     The wrapper lets the recipe track which task is its holder. A task that acquires the same recipe twice then gets an
@@ -104,7 +99,7 @@ class RecipeWrapper(Wrapper[WrappedT]):
         return self._caller.call(run_as, (BlockEntry("task"), function, args, kwargs), stall_timeout_s=stall_timeout_s)
 
 
-class ContextManagerRecipe(RecipeWrapper[WrappedT], Generic[WrappedT, T]):
+class ContextManagerRecipe[WrappedT, T](RecipeWrapper[WrappedT]):
     """A wrapper for a primitive, such as a lock, that many tasks can use concurrently as an async context manager."""
 
     __slots__ = ("_blocks",)
@@ -142,7 +137,7 @@ class ContextManagerRecipe(RecipeWrapper[WrappedT], Generic[WrappedT, T]):
         raise NotImplementedError
 
 
-class IteratorWrapper(Wrapper[WrappedT]):
+class IteratorWrapper[WrappedT](Wrapper[WrappedT]):
     """A wrapper around an async iterator. Cancelling ``__anext__`` never loses an item."""
 
     __slots__ = ("_inbox",)
@@ -154,7 +149,7 @@ class IteratorWrapper(Wrapper[WrappedT]):
     def __aiter__(self) -> Self:
         return self
 
-    async def _next(self, function: Callable[[], Awaitable[T]]) -> T:
+    async def _next[T](self, function: Callable[[], Awaitable[T]]) -> T:
         return cast("T", await self._caller.next(self._inbox, next_item, function))
 
 

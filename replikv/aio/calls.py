@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
-from typing import Any, Generic, Self, TypeAlias, TypeVar, cast, overload
+from typing import Any, Self, cast, overload
 
 import trio
 
@@ -31,9 +31,8 @@ from replikv.store.watches.subscriptions import Relay, WhenNeeded, as_failure, l
 
 __all__ = ["AsyncioBlock", "Caller", "Cancellation", "Mailbox"]
 
-T = TypeVar("T")
 
-Cancel: TypeAlias = Callable[[asyncio.Task[Any]], object]
+type Cancel = Callable[[asyncio.Task[Any]], object]
 
 
 def check_asyncio() -> asyncio.AbstractEventLoop:
@@ -423,7 +422,7 @@ class Cancellation:
         return self.cancelled_caught
 
 
-class AsyncioBlock(MustEnter, AbstractAsyncContextManager[T], Generic[T]):
+class AsyncioBlock[T](MustEnter, AbstractAsyncContextManager[T]):
     """An async context manager that runs in the peer loop while its body runs in an asyncio task.
 
     Whenever trio would cancel the body, the asyncio task is cancelled instead, just as ``asyncio.timeout`` would do

@@ -3,14 +3,11 @@
 import contextlib
 from collections.abc import Callable
 from types import TracebackType
-from typing import Generic, TypeVar
 
 __all__ = ["Connection"]
 
-ClusterT = TypeVar("ClusterT")
 
-
-class Connection(Generic[ClusterT]):
+class Connection[ClusterT]:
     """Supports a plain ``with`` as well, because the commands of an asyncio application are often synchronous."""
 
     def __init__(

@@ -7,7 +7,7 @@ import os
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Never, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Never, Self, cast
 
 import replikv
 from replikv.aio.base import Wrapper
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
 
 __all__ = ["ClusterBase"]
 
-T = TypeVar("T")
 
 _pairing: Final[dict[int, threading.Lock]] = {}
 """One mutex per process, because another thread may be holding the parent's during a fork."""
@@ -181,7 +180,7 @@ class ClusterBase(Wrapper[replikv.Cluster]):
 
         return Lock(self.store, name, ttl_s=ttl_s, owner=owner)
 
-    async def lead(
+    async def lead[T](
         self,
         name: str,
         function: Callable[[Leadership], Awaitable[T]] | Callable[[], Awaitable[T]],

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from time import monotonic
-from typing import Any, Generic, TypeVar, TypeVarTuple, overload
+from typing import Any, overload
 
 import replikv
 from replikv import (
@@ -37,13 +37,9 @@ from replikv.store.typed.schema import Upgrade
 from replikv.store.views import Items, Keys, Values
 
 __all__ = ["Claim", "Contenders", "Lease", "Store", "TypedStore"]
-D = TypeVar("D")
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
-WrappedT = TypeVar("WrappedT", bound=reads.LocalReads)
 
 
-class LocalReads(Wrapper[WrappedT], Hints):
+class LocalReads[WrappedT: reads.LocalReads](Wrapper[WrappedT], Hints):
     """The members that Store and TypedStore share."""
 
     __slots__ = ()
@@ -257,7 +253,7 @@ class Store(LocalReads[replikv.Store]):
         """
         return Store(self._caller, self._for_read().scoped(prefix))
 
-    def typed(
+    def typed[T](
         self,
         prefix: str,
         record_class: type[T],
@@ -473,7 +469,7 @@ class Store(LocalReads[replikv.Store]):
         """
         return await self._call(self._wrapped.txn, compares, then, otherwise)
 
-    async def transact(self, fn: Callable[[Transaction, *Ts], T], *args: *Ts) -> T:
+    async def transact[*Ts, T](self, fn: Callable[[Transaction, *Ts], T], *args: *Ts) -> T:
         """Run ``fn(tx, *args)`` as a single transaction, retrying on conflict, and return its result.
 
         ::
@@ -838,7 +834,7 @@ class Store(LocalReads[replikv.Store]):
         return await self._call(self._wrapped.detach, key)
 
 
-class TypedStore(LocalReads[replikv.TypedStore[T]], Generic[T]):
+class TypedStore[T](LocalReads[replikv.TypedStore[T]]):
     """A view of the keys under a prefix, in which all values have the same class. Created by :meth:`Store.typed`.
 
     It behaves like a :class:`Store` with keys relative to the prefix. Any operation that takes or returns a value
@@ -998,7 +994,7 @@ class TypedStore(LocalReads[replikv.TypedStore[T]], Generic[T]):
     async def pop(self, key: str) -> T: ...
 
     @overload
-    async def pop(self, key: str, default: D) -> T | D: ...
+    async def pop[D](self, key: str, default: D) -> T | D: ...
 
     async def pop(self, key: str, default: Any = RAISE) -> Any:
         """Delete a key and return its value. If the key is missing, return ``default`` if given, or raise KeyError.
@@ -1061,7 +1057,7 @@ class TypedStore(LocalReads[replikv.TypedStore[T]], Generic[T]):
     async def get(self, key: str, default: None = None, *, revision: int | None = None) -> T | None: ...
 
     @overload
-    async def get(self, key: str, default: D, *, revision: int | None = None) -> T | D: ...
+    async def get[D](self, key: str, default: D, *, revision: int | None = None) -> T | D: ...
 
     async def get(self, key: str, default: Any = None, *, revision: int | None = None) -> Any:
         """Return a key's value, or ``default`` if the key is missing. The read is linearizable; see :meth:`Store.get`.

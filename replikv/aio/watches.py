@@ -2,7 +2,7 @@
 
 import contextlib
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import Self
 
 from replikv.aio.calls import Caller
 from replikv.bridge.changes import next_changes
@@ -12,10 +12,8 @@ from replikv.store.change import Change
 
 __all__ = ["Watch"]
 
-C_co = TypeVar("C_co", bound=Change, covariant=True)
 
-
-class Watch(BaseWatch[Caller, C_co]):
+class Watch[C: Change](BaseWatch[Caller, C]):
     """An async iterator of changes, returned by ``store.watch(...)``.
 
     ::
@@ -53,7 +51,7 @@ class Watch(BaseWatch[Caller, C_co]):
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> C_co:
+    async def __anext__(self) -> C:
         if not self._is_open or self._peer_loop.forked:
             await self.__aenter__()
         while True:

@@ -6,7 +6,7 @@ import threading
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Self, cast, overload
 
 import replikv
 from replikv.blocking.calls import Caller, ThreadBlock
@@ -32,13 +32,8 @@ __all__ = [
     "unwrap",
 ]
 
-WrappedT = TypeVar("WrappedT")
-P = ParamSpec("P")
-T = TypeVar("T")
-V = TypeVar("V")
 
-
-class Wrapper(BaseWrapper[Caller, WrappedT]):
+class Wrapper[WrappedT](BaseWrapper[Caller, WrappedT]):
     """A blocking wrapper around a trio object."""
 
     __slots__ = ()
@@ -48,13 +43,13 @@ class Wrapper(BaseWrapper[Caller, WrappedT]):
     def __repr__(self) -> str:
         return object.__repr__(self) if type(self._wrapped).__repr__ is object.__repr__ else repr(self._wrapped)
 
-    def _call(
+    def _call[**P, T](
         self, timeout_s: float | None, function: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs
     ) -> T:
         """Call an async method of the trio object. If the peer's thread is stalled, fail after the request timeout."""
         return cast("T", self._submit(timeout_s, function, args, kwargs, self._caller.settings.request_timeout_s))
 
-    def _wait(
+    def _wait[**P, T](
         self, timeout_s: float | None, function: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs
     ) -> T:
         """Like ``_call``, but ignore the request timeout: keep waiting for a stalled peer until ``timeout_s``."""
@@ -71,11 +66,11 @@ class Wrapper(BaseWrapper[Caller, WrappedT]):
         return self._caller.call(timeout_s, function, args, kwargs, stall_timeout_s)
 
     @overload
-    def _block(
+    def _block[V](
         self, timeout_s: float | None, manager: Callable[[], AbstractAsyncContextManager[V]]
     ) -> ThreadBlock[V]: ...
     @overload
-    def _block(
+    def _block[V, T](
         self,
         timeout_s: float | None,
         manager: Callable[[], AbstractAsyncContextManager[V]],
@@ -94,7 +89,7 @@ class Wrapper(BaseWrapper[Caller, WrappedT]):
         return ThreadBlock(self._caller, timeout_s, manager, wrap)
 
 
-def unwrap(obj: Any, kind: type[WrappedT]) -> WrappedT:
+def unwrap[WrappedT](obj: Any, kind: type[WrappedT]) -> WrappedT:
     """Return the trio object inside a wrapper. Raise ConfigurationError unless it is an instance of ``kind``."""
     if isinstance(obj, Wrapper) and isinstance(obj._wrapped, kind):
         return obj._wrapped
@@ -104,7 +99,7 @@ def unwrap(obj: Any, kind: type[WrappedT]) -> WrappedT:
     )
 
 
-class HeldWrapper(Wrapper[WrappedT]):
+class HeldWrapper[WrappedT](Wrapper[WrappedT]):
     """A wrapper around something that a ``with`` block holds, such as a lease, a lock or a leadership."""
 
     __slots__ = ("_body_thread", "lost")
@@ -137,7 +132,7 @@ class LeaseBase(HeldWrapper[replikv.Lease]):
     __slots__ = ()
 
 
-class RecipeWrapper(Wrapper[WrappedT]):
+class RecipeWrapper[WrappedT](Wrapper[WrappedT]):
     """A wrapper around a recipe, such as a lock.
 
     The wrapper lets the recipe track which thread holds it. A thread that tries to acquire the recipe twice therefore
@@ -159,7 +154,7 @@ class RecipeWrapper(Wrapper[WrappedT]):
         )
 
 
-class SharedBlock(Wrapper[WrappedT], Generic[WrappedT, T]):
+class SharedBlock[WrappedT, T](Wrapper[WrappedT]):
     """A context manager that many threads can use concurrently. A block may be exited from a different thread."""
 
     __slots__ = ("_blocks",)
@@ -202,7 +197,7 @@ class SharedBlock(Wrapper[WrappedT], Generic[WrappedT, T]):
         raise RuntimeError(f"this process does not hold {self!r}: it was exited more times than it was entered")
 
 
-class ContextManagerRecipe(RecipeWrapper[WrappedT], SharedBlock[WrappedT, T]):
+class ContextManagerRecipe[WrappedT, T](RecipeWrapper[WrappedT], SharedBlock[WrappedT, T]):
     """A recipe that is itself a context manager."""
 
     __slots__ = ("_timeout_s",)
@@ -213,7 +208,7 @@ class ContextManagerRecipe(RecipeWrapper[WrappedT], SharedBlock[WrappedT, T]):
         self._blocks = OpenBlocks(ThreadBlock.lose)
 
 
-class IteratorWrapper(Wrapper[WrappedT]):
+class IteratorWrapper[WrappedT](Wrapper[WrappedT]):
     """A blocking wrapper around an async iterator. Interrupting ``__next__`` never loses an item."""
 
     __slots__ = ("_inbox", "_timeout_s")
@@ -226,7 +221,7 @@ class IteratorWrapper(Wrapper[WrappedT]):
     def __iter__(self) -> Self:
         return self
 
-    def _next(self, function: Callable[[], Awaitable[T]]) -> T:
+    def _next[T](self, function: Callable[[], Awaitable[T]]) -> T:
         return cast("T", self._caller.next(self._timeout_s, self._inbox, next_item, function))
 
 

@@ -9,7 +9,7 @@ import os
 import threading
 import time
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 import replikv
 from replikv.blocking.calls import ThreadCall
@@ -23,7 +23,6 @@ from replikv.store.lowlevel.runs import pinned
 
 __all__ = ["BoundedAccess"]
 
-T = TypeVar("T")
 
 STARTUP_POLL_S: Final = 0.01
 
@@ -74,7 +73,7 @@ class BoundedAccess:
             self.call(deadline, store.barrier)
         return store
 
-    def call(self, deadline: float, function: Callable[..., Awaitable[T]], *args: object) -> T:
+    def call[T](self, deadline: float, function: Callable[..., Awaitable[T]], *args: object) -> T:
         """Run an async function in the peer loop, and cancel it at the deadline. Call :meth:`store` first."""
         peer_loop, call = self._cluster._caller.peer_loop, ThreadCall(function, args, NO_ARGUMENTS, math.inf)
         try:

@@ -8,7 +8,7 @@ import time
 from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from types import TracebackType
-from typing import Any, Generic, TypeVar, cast, overload
+from typing import Any, cast, overload
 
 import trio
 
@@ -34,8 +34,6 @@ from replikv.settings import Settings
 from replikv.store.watches.subscriptions import Relay, WhenNeeded, as_failure, name_of
 
 __all__ = ["Caller", "ThreadBlock", "ThreadCall"]
-
-T = TypeVar("T")
 
 
 class Caller(BaseCaller):
@@ -199,7 +197,7 @@ class Caller(BaseCaller):
         return Relay(call_back, name_of(callback))
 
 
-async def _call_without_waiting(function: Callable[..., Awaitable[T]], /, *args: Any, **kwargs: Any) -> T:
+async def _call_without_waiting[T](function: Callable[..., Awaitable[T]], /, *args: Any, **kwargs: Any) -> T:
     with without_waiting():
         return await function(*args, **kwargs)
 
@@ -245,7 +243,7 @@ class ThreadCall(Call):
         return None
 
 
-class ThreadBlock(MustEnter, AbstractContextManager[T], Generic[T]):
+class ThreadBlock[T](MustEnter, AbstractContextManager[T]):
     """A context manager that runs in the peer loop while its body runs in an application thread.
 
     A thread cannot be cancelled, so at the point where trio would cancel the body, ``lost`` is set instead. The context

@@ -5,7 +5,7 @@
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import replikv
 from replikv import Backup, Compare, Metrics, Outcome, Settings, StateMachine, Status, Transport
@@ -17,7 +17,6 @@ from replikv.cluster.callbacks import CallbackFunction
 from replikv.process.unentered import must_enter_if_tested
 
 __all__ = ["Cluster", "Leadership"]
-T = TypeVar("T")
 
 
 class Cluster(ClusterBase):
@@ -204,7 +203,7 @@ class Cluster(ClusterBase):
             )
         )
 
-    def bind(self, prefix: str, settings: T, *, fields: Iterable[str] | None = None) -> T:
+    def bind[T](self, prefix: str, settings: T, *, fields: Iterable[str] | None = None) -> T:
         """Keep a settings object in sync with the keys under a prefix, one key per field, and return the object.
 
         ::
@@ -245,7 +244,7 @@ class Cluster(ClusterBase):
         """
         return self._for_read().bind(prefix, settings, fields=fields)
 
-    def on_change(self, key: str, *, retries: int = 0) -> Callable[[CallbackFunction], CallbackFunction]:
+    def on_change[F: CallbackFunction](self, key: str, *, retries: int = 0) -> Callable[[F], F]:
         """Return a decorator that calls a function at startup and whenever a setting or key changes.
 
         ::
@@ -402,7 +401,7 @@ class Cluster(ClusterBase):
         """
         return self._call(timeout_s, self._wrapped.propose, command)
 
-    def query(self, function: Callable[[Any], T], *, local: bool = False, timeout_s: float | None = None) -> T:
+    def query[T](self, function: Callable[[Any], T], *, local: bool = False, timeout_s: float | None = None) -> T:
         """Call a function with your StateMachine, between two commands, and return its result or raise its exception.
 
         ::

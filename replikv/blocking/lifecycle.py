@@ -7,7 +7,7 @@ import threading
 from collections.abc import AsyncGenerator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Never, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Never, Self, cast
 
 import replikv
 from replikv.blocking.base import SharedBlock
@@ -38,7 +38,6 @@ if TYPE_CHECKING:
 
 __all__ = ["ClusterBase"]
 
-T = TypeVar("T")
 
 _inherited: Final[list[object]] = []
 """Objects that a forked child inherited from its parent, kept alive so that their finalizers never run in the child."""
@@ -308,7 +307,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         self._start_on_access(timeout_s)
         return Lock(self.store, name, ttl_s=ttl_s, owner=owner, timeout_s=timeout_s)
 
-    def lead(self, name: str, function: Callable[[Leadership], T] | Callable[[], T], *, ttl_s: float = 10.0) -> T:
+    def lead[T](self, name: str, function: Callable[[Leadership], T] | Callable[[], T], *, ttl_s: float = 10.0) -> T:
         """Run a function whenever this process holds the named leadership, restarting it on re-election.
 
         Only one process leads at a time, independently of the Raft leader. This call blocks without a timeout until

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, MutableMapping
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 from replikv.blocking.base import Wrapper
 from replikv.store.arguments import check_mapping
@@ -14,12 +14,8 @@ from replikv.store.typed.typed import TypedStore
 
 __all__ = ["Map"]
 
-WrappedT = TypeVar("WrappedT")
-T = TypeVar("T")
-V = TypeVar("V")
 
-
-class Map(Wrapper[WrappedT], Hints, MutableMapping[str, V], Generic[WrappedT, V]):
+class Map[WrappedT, V](Wrapper[WrappedT], Hints, MutableMapping[str, V]):
     """The base class of ``Store`` and ``TypedStore``, which adds the dict methods that only a blocking API can offer.
 
     ``store[key] = value`` and ``del store[key]`` return once a majority of voters has the change on disk.
@@ -121,7 +117,7 @@ class Map(Wrapper[WrappedT], Hints, MutableMapping[str, V], Generic[WrappedT, V]
             return self._convert(timeout_s, self._wrapped, lambda typed: getattr(typed, name)(*args, **kwargs))
         return self._call(timeout_s, getattr(self._wrapped, name), *args, **kwargs)
 
-    def _convert(
+    def _convert[T](
         self, timeout_s: float | None, typed: TypedStore[V], method: Callable[[TypedStore[V]], Coroutine[Any, Any, T]]
     ) -> T:
         """Run a typed map's method in this thread, and send only plain data to the peer.

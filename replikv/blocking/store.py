@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from functools import partial
 from time import monotonic
-from typing import Any, TypeVar, TypeVarTuple, overload
+from typing import Any, overload
 
 import replikv
 from replikv import (
@@ -38,13 +38,9 @@ from replikv.store.typed.schema import Upgrade
 from replikv.store.views import Items, Keys, Values
 
 __all__ = ["Claim", "Contenders", "Lease", "Store", "TypedStore"]
-D = TypeVar("D")
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
-WrappedT = TypeVar("WrappedT", bound=reads.LocalReads)
 
 
-class LocalReads(Map[WrappedT, T]):
+class LocalReads[WrappedT: reads.LocalReads, T](Map[WrappedT, T]):
     """The members that Store and TypedStore share."""
 
     __slots__ = ()
@@ -271,7 +267,7 @@ class Store(LocalReads[replikv.Store, Any]):
         """
         return Store(self._caller, self._for_read().scoped(prefix))
 
-    def typed(
+    def typed[T](
         self,
         prefix: str,
         record_class: type[T],
@@ -503,7 +499,7 @@ class Store(LocalReads[replikv.Store, Any]):
         """
         return self._call(timeout_s, self._wrapped.txn, compares, then, otherwise)
 
-    def transact(self, fn: Callable[[Transaction, *Ts], T], *args: *Ts, timeout_s: float | None = None) -> T:
+    def transact[*Ts, T](self, fn: Callable[[Transaction, *Ts], T], *args: *Ts, timeout_s: float | None = None) -> T:
         """Run ``fn(tx, *args)`` as a single transaction, retrying on conflict, and return its result.
 
         ::
@@ -912,7 +908,7 @@ class Store(LocalReads[replikv.Store, Any]):
         return self._call(timeout_s, self._wrapped.detach, key)
 
 
-class TypedStore(LocalReads[replikv.TypedStore[T], T]):
+class TypedStore[T](LocalReads[replikv.TypedStore[T], T]):
     """A view of the keys under a prefix, in which all values have the same class. Created by :meth:`Store.typed`.
 
     It behaves like a :class:`Store` with keys relative to the prefix. Any operation that takes or returns a value
@@ -1093,7 +1089,7 @@ class TypedStore(LocalReads[replikv.TypedStore[T], T]):
     def pop(self, key: str, *, timeout_s: float | None = None) -> T: ...
 
     @overload
-    def pop(self, key: str, default: D, *, timeout_s: float | None = None) -> T | D: ...
+    def pop[D](self, key: str, default: D, *, timeout_s: float | None = None) -> T | D: ...
 
     def pop(self, key: str, default: Any = RAISE, *, timeout_s: float | None = None) -> Any:
         """Delete a key and return its value. If the key is missing, return ``default`` if given, or raise KeyError.
@@ -1162,7 +1158,7 @@ class TypedStore(LocalReads[replikv.TypedStore[T], T]):
     ) -> T | None: ...
 
     @overload
-    def get(self, key: str, default: D, *, revision: int | None = None, timeout_s: float | None = None) -> T | D: ...
+    def get[D](self, key: str, default: D, *, revision: int | None = None, timeout_s: float | None = None) -> T | D: ...
 
     def get(self, key: str, default: Any = None, *, revision: int | None = None, timeout_s: float | None = None) -> Any:
         """Return a key's value, or ``default`` if the key is missing. The read is linearizable; see :meth:`Store.get`.

@@ -3,7 +3,7 @@
 import contextlib
 from collections.abc import Callable
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import Self
 
 import replikv
 from replikv.blocking.calls import Caller
@@ -14,10 +14,8 @@ from replikv.store.change import Change
 
 __all__ = ["Watch"]
 
-C_co = TypeVar("C_co", bound=Change, covariant=True)
 
-
-class Watch(BaseWatch[Caller, C_co]):
+class Watch[C: Change](BaseWatch[Caller, C]):
     """An iterator of changes, returned by ``store.watch(...)``.
 
     ::
@@ -43,7 +41,7 @@ class Watch(BaseWatch[Caller, C_co]):
         self,
         caller: Caller,
         timeout_s: float | None,
-        watch: replikv.Watch[C_co],
+        watch: replikv.Watch[C],
         on_error: Callable[[SchemaError], object] | None = None,
     ) -> None:
         super().__init__(caller, watch, on_error)
@@ -72,7 +70,7 @@ class Watch(BaseWatch[Caller, C_co]):
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> C_co:
+    def __next__(self) -> C:
         if not self._is_open or self._peer_loop.forked:
             self.__enter__()
         while True:

@@ -8,7 +8,7 @@ import math
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 import trio
 
@@ -24,11 +24,8 @@ from replikv.store.lowlevel.leases import expiry_of, holder_of, until_lost_s
 
 __all__ = ["Block", "BodyEnd", "in_context", "run_as"]
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-def in_context(function: Callable[P, T]) -> Callable[P, T]:
+def in_context[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Bind the function to the current context variables, so that it still sees them when run in the peer loop."""
     if not callable(function):
         return function  # the trio API reports the mistake
@@ -41,7 +38,7 @@ def in_context(function: Callable[P, T]) -> Callable[P, T]:
     return run
 
 
-async def run_as(
+async def run_as[T](
     user: BlockEntry, function: Callable[..., Awaitable[T]], args: tuple[Any, ...], kwargs: Mapping[str, Any]
 ) -> T:
     """Call a recipe's method on behalf of an application task or thread."""

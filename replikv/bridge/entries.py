@@ -14,13 +14,12 @@ import threading
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from types import FrameType
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from replikv.process.loop_thread import asyncio_task
 
 __all__ = ["BlockEntry", "OpenBlocks"]
 
-T = TypeVar("T")
 
 PROTOCOL: Final = frozenset({"__enter__", "__exit__", "__aenter__", "__aexit__"})
 
@@ -71,7 +70,7 @@ class BlockEntry:
         self._frame = self._runner = None
 
 
-class OpenBlocks(Generic[T]):
+class OpenBlocks[T]:
     """The ``with`` blocks that were entered through one object and have not exited yet. Thread-safe.
 
     If :meth:`find` cannot tell which block is exiting and has to pick one arbitrarily, it calls ``guessed`` with the

@@ -19,7 +19,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Final, Protocol, TypeVar, cast
+from typing import Any, Final, Protocol, cast
 
 import trio
 
@@ -44,7 +44,6 @@ from replikv.store.store import Store
 
 __all__ = ["NO_ARGUMENTS", "POLL_INTERVAL_S", "Call", "CallCancelledError", "PeerLoop"]
 
-T = TypeVar("T")
 
 NO_ARGUMENTS: Final[Mapping[str, Any]] = {}
 """An empty mapping shared by all calls that have no keyword arguments, which is the common case."""
@@ -396,7 +395,7 @@ class PeerLoop:
         with contextlib.suppress(trio.RunFinishedError):
             self._token.run_sync_soon(function)
 
-    def call_sync(self, function: Callable[[], T], stall_timeout_s: float = math.inf) -> T:
+    def call_sync[T](self, function: Callable[[], T], stall_timeout_s: float = math.inf) -> T:
         """Run a synchronous function in the loop and return its result, blocking the calling thread."""
         self.check_running()
         if threading.get_ident() == self._thread.ident:

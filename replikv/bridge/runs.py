@@ -7,7 +7,7 @@ from contextlib import AbstractAsyncContextManager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final
 
 import trio
 
@@ -21,7 +21,7 @@ from replikv.store.watches.hub import WatchHub
 
 __all__ = ["Entry", "SharedRun", "in_failure_report", "shut_down_all"]
 
-Entry: TypeAlias = Callable[[PeerLoop], AbstractAsyncContextManager[trio.Event]]
+type Entry = Callable[[PeerLoop], AbstractAsyncContextManager[trio.Event]]
 """Returns a context manager that keeps the cluster open, and yields an event that is set when the peer stops."""
 
 

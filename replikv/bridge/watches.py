@@ -3,7 +3,7 @@
 import weakref
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 import trio
 
@@ -17,17 +17,14 @@ from replikv.store.watches.watch import Watch, closed_error
 
 __all__ = ["BaseWatch"]
 
-CallerT = TypeVar("CallerT", bound=BaseCaller)
-C_co = TypeVar("C_co", bound=Change, covariant=True)
 
-
-class BaseWatch(BaseWrapper[CallerT, Watch[C_co]], Generic[CallerT, C_co]):
+class BaseWatch[CallerT: BaseCaller, C: Change](BaseWrapper[CallerT, Watch[C]]):
     """A wrapper around a trio watch, whose changes cross to the application in batches."""
 
     __slots__ = ("_changes", "_finalize", "_is_closed", "_is_open", "_on_error", "_peer_loop")
 
     def __init__(
-        self, caller: CallerT, watch: Watch[C_co], on_error: Callable[[SchemaError], object] | None = None
+        self, caller: CallerT, watch: Watch[C], on_error: Callable[[SchemaError], object] | None = None
     ) -> None:
         super().__init__(caller, watch)
         self._on_error = on_error
@@ -51,17 +48,17 @@ class BaseWatch(BaseWrapper[CallerT, Watch[C_co]], Generic[CallerT, C_co]):
         if not self._changes.items:
             self._peer_loop.check_running()
 
-    def _narrow(self, change: Change) -> C_co:
+    def _narrow(self, change: Change) -> C:
         """Convert a change that the peer's thread could not. Raise SchemaError if its value is invalid here too."""
         if not isinstance(self._wrapped, TypedWatch) or isinstance(change, TypedChange):
-            return cast("C_co", change)
+            return cast("C", change)
         try:
-            return cast("C_co", narrowed(self._wrapped, change))
+            return cast("C", narrowed(self._wrapped, change))
         except KeyboardInterrupt, SystemExit:  # a signal that interrupts a slow validator must not lose the change
             self._changes.items.appendleft(change)
             raise
 
-    def _accept(self, change: Change) -> C_co | None:
+    def _accept(self, change: Change) -> C | None:
         """Like ``_narrow``, but if there is an ``on_error`` callback, pass it the SchemaError and return None."""
         try:
             return self._narrow(change)
@@ -79,7 +76,7 @@ class BaseWatch(BaseWrapper[CallerT, Watch[C_co]], Generic[CallerT, C_co]):
         if self._finalize is not None:
             self._finalize.detach()
 
-    def take_nowait(self) -> C_co:
+    def take_nowait(self) -> C:
         """Return the next buffered change, or raise WouldBlock if the buffer is empty.
 
         Use this to batch changes while iterating. Only iteration refills the buffer from the history or reports errors,

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from time import monotonic
-from typing import Generic, ParamSpec, TypeVar
 
 from replikv.bridge.loop import PeerLoop
 from replikv.bridge.switching import LATE_S
@@ -12,11 +11,6 @@ from replikv.process.stalls import StallDetector
 from replikv.settings import Settings
 
 __all__ = ["BaseCaller", "BaseWrapper"]
-
-C = TypeVar("C", bound="BaseCaller")
-WrappedT = TypeVar("WrappedT")
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class BaseCaller:
@@ -71,7 +65,7 @@ class BaseCaller:
         raise NotImplementedError
 
 
-class BaseWrapper(ProcessLocal, Generic[C, WrappedT]):
+class BaseWrapper[C: BaseCaller, WrappedT](ProcessLocal):
     """A wrapper around a trio object that lives in the peer loop."""
 
     __slots__ = ("__weakref__", "_caller", "_wrapped")
@@ -87,7 +81,7 @@ class BaseWrapper(ProcessLocal, Generic[C, WrappedT]):
             self._caller.peer_loop.yield_gil()
         return self._wrapped
 
-    def _call_sync(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    def _call_sync[**P, T](self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run a synchronous function in the peer loop and wait for its result."""
         caller = self._caller
         caller.check()

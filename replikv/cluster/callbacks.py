@@ -5,7 +5,7 @@ import inspect
 import math
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
@@ -28,9 +28,10 @@ __all__ = ["CallbackFunction", "Callbacks", "Invoker", "invoke_in_task"]
 
 ERROR_CHARACTERS_MAX: Final = 300
 
-CallbackFunction = TypeVar("CallbackFunction", bound=Callable[[], object] | Callable[[Change], object])
 
-Invoker: TypeAlias = Callable[[Callable[[], object]], Awaitable[None]]
+type CallbackFunction = Callable[[], object] | Callable[[Change], object]
+
+type Invoker = Callable[[Callable[[], object]], Awaitable[None]]
 """Calls a function wherever an API runs the application's code, and awaits its result if that is awaitable."""
 
 
@@ -55,9 +56,9 @@ class Callbacks:
     def __len__(self) -> int:
         return len(self._all)
 
-    def decorator(
+    def decorator[F: CallbackFunction](
         self, key: str, retries: int, invoke: Invoker, lifecycle: Lifecycle
-    ) -> Callable[[CallbackFunction], CallbackFunction]:
+    ) -> Callable[[F], F]:
         """Implement :meth:`Cluster.on_change`."""
         if not isinstance(key, str):
             given = "a function" if callable(key) else f"{key!r:.100}"
@@ -67,7 +68,7 @@ class Callbacks:
         if type(retries) is not int or retries < 0:
             raise ConfigurationError(f"retries must be an int of at least 0, not {retries!r:.100}")
 
-        def register(function: CallbackFunction) -> CallbackFunction:
+        def register(function: F) -> F:
             callback = _Callback(
                 str.__str__(key), function, retries, invoke, lifecycle, self._bindings, self._jobs, self._log
             )

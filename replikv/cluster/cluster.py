@@ -7,7 +7,7 @@ import socket
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self
 
 from replikv.cluster.base import ClusterBase
 from replikv.cluster.callbacks import CallbackFunction, Invoker, invoke_in_task
@@ -48,8 +48,6 @@ if TYPE_CHECKING:
     from replikv.recipes import Lock
 
 __all__ = ["Cluster", "new_host"]
-
-T = TypeVar("T")
 
 
 class Cluster(ClusterBase):
@@ -259,7 +257,7 @@ class Cluster(ClusterBase):
     def _open_peer(self) -> Peer:
         return self._lifecycle.open_peer()
 
-    def bind(self, prefix: str, settings: T, *, fields: Iterable[str] | None = None) -> T:
+    def bind[T](self, prefix: str, settings: T, *, fields: Iterable[str] | None = None) -> T:
         """Keep a settings object in sync with the keys under a prefix, one key per field, and return the object.
 
         ::
@@ -301,7 +299,7 @@ class Cluster(ClusterBase):
         self._runner.registrations.bind(prefix, settings, fields)
         return settings
 
-    def on_change(self, key: str, *, retries: int = 0) -> Callable[[CallbackFunction], CallbackFunction]:
+    def on_change[F: CallbackFunction](self, key: str, *, retries: int = 0) -> Callable[[F], F]:
         """Return a decorator that calls a function at startup and whenever a setting or key changes.
 
         ::
@@ -347,7 +345,7 @@ class Cluster(ClusterBase):
         """
         return self._on_change(key, retries, invoke_in_task)
 
-    def _on_change(self, key: str, retries: int, invoke: Invoker) -> Callable[[CallbackFunction], CallbackFunction]:
+    def _on_change[F: CallbackFunction](self, key: str, retries: int, invoke: Invoker) -> Callable[[F], F]:
         registrations = self._runner.registrations
         decorator = registrations.callbacks.decorator(key, retries, invoke, self._lifecycle)
         registrations.unstarted_warning.arm()
@@ -497,7 +495,7 @@ class Cluster(ClusterBase):
         return await propose_command(self._open_peer(), command)
 
     @repeatable
-    async def query(self, function: Callable[[Any], T], *, local: bool = False) -> T:
+    async def query[T](self, function: Callable[[Any], T], *, local: bool = False) -> T:
         """Call a function with your StateMachine, between two commands, and return its result or raise its exception.
 
         ::
@@ -607,7 +605,7 @@ class Cluster(ClusterBase):
         """
         return lead(pinned(self.store), name, self._open_peer().node_id, ttl_s)
 
-    async def lead(
+    async def lead[T](
         self,
         name: str,
         function: Callable[[Leadership], Awaitable[T]] | Callable[[], Awaitable[T]],

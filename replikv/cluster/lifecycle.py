@@ -9,7 +9,6 @@ from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TypeAlias
 
 import trio
 
@@ -33,7 +32,7 @@ from replikv.process.stalls import current_stall_detector
 
 __all__ = ["Lifecycle", "NewRunner", "User"]
 
-NewRunner: TypeAlias = Callable[[Callable[[], ClusterClosedError]], Runner]
+type NewRunner = Callable[[Callable[[], ClusterClosedError]], Runner]
 """Creates a cluster's runner, given :meth:`Lifecycle.closed_error`."""
 
 

@@ -3,7 +3,7 @@
 import contextlib
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final
 
 import trio
 
@@ -15,7 +15,7 @@ from replikv.store.store import Store
 
 __all__ = ["Listener", "Listeners"]
 
-Listener: TypeAlias = Callable[[Store, trio.Event], Awaitable[None]]
+type Listener = Callable[[Store, trio.Event], Awaitable[None]]
 """An async function that runs until it is cancelled. It sets the event once it has handled the initial state."""
 
 STARTUP_WAIT_S: Final = 1.0

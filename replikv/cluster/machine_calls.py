@@ -1,7 +1,7 @@
 """Implements ``Cluster.propose`` and ``Cluster.query``, the calls to the application's StateMachine."""
 
 from collections.abc import Callable, Coroutine, Iterator, MappingView
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -13,8 +13,6 @@ from replikv.peer.peer import Peer
 from replikv.process.logs import describe
 
 __all__ = ["InvalidResultError", "propose_command", "query_machine"]
-
-T = TypeVar("T")
 
 
 class InvalidResultError(EncodingError):
@@ -48,7 +46,7 @@ async def propose_command(peer: Peer, command: bytes) -> bytes:
     raise error
 
 
-async def query_machine(peer: Peer, function: Callable[[Any], T], *, local: bool) -> T:
+async def query_machine[T](peer: Peer, function: Callable[[Any], T], *, local: bool) -> T:
     """Implement :meth:`Cluster.query`."""
     machine = _machine_of(peer)
     if not callable(function):

@@ -9,7 +9,7 @@ import os
 import secrets
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Final, TypeAlias
+from typing import Final
 
 import trio
 
@@ -19,7 +19,7 @@ from replikv.peer.requests.outcomes import Outcome
 
 __all__ = ["LateResult", "local_token", "resolve_token"]
 
-LateResult: TypeAlias = Outcome | BaseException | None
+type LateResult = Outcome | BaseException | None
 """How a call ended after its caller gave up: an outcome, an error that does not settle it, or None while it runs."""
 
 LOCAL: Final = 1 << 62

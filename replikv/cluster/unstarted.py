@@ -9,7 +9,7 @@ import threading
 import weakref
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
 from replikv.cluster.environment import is_sandboxed, jobs_variable
 from replikv.errors import ClusterClosedError, ConfigurationError
@@ -23,7 +23,7 @@ from replikv.storage.meta import META_NAME
 
 __all__ = ["Api", "UnstartedWarning", "has_data", "unstarted_error"]
 
-Api: TypeAlias = Literal["trio", "asyncio", "threads"]
+type Api = Literal["trio", "asyncio", "threads"]
 
 _HOW_TO_START: Final[dict[Api, str]] = {
     "trio": "use it inside 'async with cluster:', or after 'await nursery.start(cluster.run)'",

@@ -1,7 +1,7 @@
 """Prepares large values for display in a thread, so that the peer keeps sending heartbeats and renewing leases."""
 
 from collections.abc import Callable, Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import trio
 
@@ -11,7 +11,6 @@ from replikv.process.threads import run_in_thread
 
 __all__ = ["is_large", "render"]
 
-T = TypeVar("T")
 
 ITEMS_MAX: Final = 2000
 """The number of items that can be masked in a few milliseconds."""
@@ -36,7 +35,7 @@ def is_large(value: Any) -> bool:
     return room < 0
 
 
-async def render(function: Callable[[], T], *, in_thread: bool) -> T:
+async def render[T](function: Callable[[], T], *, in_thread: bool) -> T:
     """Call a function that does not use the replica. There is one thread, since more would compete for the GIL."""
     if not in_thread:
         return function()

@@ -8,13 +8,13 @@ import json
 import os
 import sys
 from collections.abc import AsyncGenerator, AsyncIterable
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import trio
 
 __all__ = ["Line", "encode_line", "read_lines", "read_standard_input"]
 
-Line: TypeAlias = dict[str, Any]
+type Line = dict[str, Any]
 
 _READ_BYTES: Final = 64 * 1024
 

@@ -5,7 +5,7 @@ import hashlib
 import itertools
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import trio
 
@@ -107,10 +107,6 @@ _ERRORS: Final[tuple[tuple[type[ReplikvError], Status, str], ...]] = (
     (ClusterClosedError, Status.UNAVAILABLE, "etcdserver: server stopped"),
 )
 
-Request = TypeVar("Request", bound=Message)
-Response = TypeVar("Response", bound=Message)
-T = TypeVar("T")
-
 
 def etcd_id(name: str) -> int:
     """Return the nonzero ID that etcd clients see for a cluster or member. It is the same on every peer."""
@@ -196,7 +192,7 @@ class Backend:
             lease=encode_lease(entry.lease),
         )
 
-    async def slices(self, entries: Iterable[T], size: int = SLICE_KEYS) -> AsyncGenerator[list[T]]:
+    async def slices[T](self, entries: Iterable[T], size: int = SLICE_KEYS) -> AsyncGenerator[list[T]]:
         """Yield the entries in batches. Only one batch is read at a time across all clients.
 
         Other tasks get to run between batches.
@@ -271,7 +267,7 @@ class Backend:
 
     # -- methods -------------------------------------------------------------------------------------------------------
 
-    def unary(
+    def unary[Request: Message, Response: Message](
         self,
         request: type[Request],
         response: type[Response],
@@ -284,7 +280,7 @@ class Backend:
 
         return unary(request, response, handle)
 
-    def unary_with_context(
+    def unary_with_context[Request: Message, Response: Message](
         self,
         request: type[Request],
         response: type[Response],
@@ -297,7 +293,7 @@ class Backend:
 
         return unary(request, response, handle)
 
-    def server_streaming(
+    def server_streaming[Request: Message, Response: Message](
         self,
         request: type[Request],
         response: type[Response],
@@ -310,7 +306,7 @@ class Backend:
 
         return server_streaming(request, response, handle)
 
-    def bidirectional(
+    def bidirectional[Request: Message, Response: Message](
         self,
         request: type[Request],
         response: type[Response],
@@ -360,7 +356,9 @@ class Backend:
             not others or any(map(self.peer.supervisor.runtime.address_book.connected, others))
         )
 
-    async def _call(self, context: Context, handler: Callable[..., Awaitable[T]], request: Any, *arguments: Any) -> T:
+    async def _call[T](
+        self, context: Context, handler: Callable[..., Awaitable[T]], request: Any, *arguments: Any
+    ) -> T:
         """Check the user's permissions and call the handler, translating replikv errors to etcd errors.
 
         The handler's writes are attributed to the user, or to the client's host if there are no users.

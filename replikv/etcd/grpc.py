@@ -18,7 +18,7 @@ import urllib.parse
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Any, Final, Protocol, Self, TypeAlias, TypeVar
+from typing import Any, Final, Protocol, Self
 
 import trio
 
@@ -109,11 +109,7 @@ class Context:
     """The account for any memory that the handler keeps on the client's behalf."""
 
 
-Request = TypeVar("Request", bound=Message)
-Response = TypeVar("Response", bound=Message)
-Sent_contra = TypeVar("Sent_contra", bound=Message, contravariant=True)
-
-EncodedChunks: TypeAlias = list[bytes]
+type EncodedChunks = list[bytes]
 """A pre-encoded response, split into chunks.
 
 Each chunk is a message of the response type that holds some of the fields, or some items of a repeated field.
@@ -122,10 +118,10 @@ and allows responses to share chunks.
 """
 
 
-class Send(Protocol[Sent_contra]):
+class Send[Sent: Message](Protocol):
     """A callable that sends responses, blocking while the client is not reading."""
 
-    async def __call__(self, *responses: Sent_contra | EncodedChunks) -> None:
+    async def __call__(self, *responses: Sent | EncodedChunks) -> None:
         """Send the responses. If cancelled, they may have been partially sent."""
 
 
@@ -140,7 +136,7 @@ class Method:
     streams_responses: bool = False
 
 
-def unary(
+def unary[Request: Message, Response: Message](
     request: type[Request],
     response: type[Response],
     handler: Callable[[Request, Context], Awaitable[Response | EncodedChunks]],
@@ -153,7 +149,7 @@ def unary(
     return Method(request, response, handle)
 
 
-def server_streaming(
+def server_streaming[Request: Message, Response: Message](
     request: type[Request],
     response: type[Response],
     handler: Callable[[Request, Send[Response], Context], Awaitable[None]],
@@ -169,7 +165,7 @@ def server_streaming(
     return Method(request, response, handle, streams_responses=True)
 
 
-def bidirectional(
+def bidirectional[Request: Message, Response: Message](
     request: type[Request],
     response: type[Response],
     handler: Callable[[AsyncIterator[Request], Send[Response], Context], Awaitable[None]],
@@ -182,7 +178,7 @@ def bidirectional(
     return Method(request, response, handler, streams_requests=True, streams_responses=True)
 
 
-async def _only(requests: AsyncIterator[Request]) -> Request:
+async def _only[Request: Message](requests: AsyncIterator[Request]) -> Request:
     async for request in requests:
         return request
     raise GrpcError(Status.INTERNAL, "the call has no request")

@@ -3,7 +3,7 @@
 import contextlib
 import itertools
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import trio
 
@@ -19,7 +19,7 @@ from replikv.store.lowlevel.records import scan_range
 
 __all__ = ["Scan", "count_entries", "encode_range", "encode_records", "entries_of", "is_key_ordered", "read_records"]
 
-Scan: TypeAlias = Callable[[KeyRange, bool], Iterator[tuple[str, Record]]]
+type Scan = Callable[[KeyRange, bool], Iterator[tuple[str, Record]]]
 """A function that starts a scan of a range, in reverse if its second argument is true."""
 
 _STRING_STARTS: Final = {

@@ -11,7 +11,7 @@ Range operations and ``prev_kv`` are not replicated. They are read from this rep
 import contextlib
 import operator
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final, Literal
 
 import trio
 
@@ -83,9 +83,9 @@ _HOLDS: Final[dict[Operator, Callable[[Any, Any], bool]]] = {
 _NEVER: Final = [Compare.version("", "<", 0)]
 """A comparison that is always false."""
 
-Operator: TypeAlias = Literal["==", "!=", "<", ">"]
+type Operator = Literal["==", "!=", "<", ">"]
 
-Respond: TypeAlias = Callable[[Iterator[Any], TxnView, rpc.ResponseOp], Awaitable[None]]
+type Respond = Callable[[Iterator[Any], TxnView, rpc.ResponseOp], Awaitable[None]]
 """A callback that fills in the response to one etcd operation.
 
 It takes the results of the map operations that implement the etcd operation, and the map as that operation saw it.

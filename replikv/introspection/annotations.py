@@ -1,15 +1,12 @@
 """Resolves type annotations: forward references, aliases, type variables and unions."""
 
+import annotationlib
 import contextlib
-import inspect
 import sys
 import types
 import typing
 from collections.abc import Mapping
 from typing import Any
-
-if sys.version_info >= (3, 14):
-    import annotationlib
 
 __all__ = [
     "alternatives",
@@ -25,9 +22,7 @@ __all__ = [
 
 def annotations_of(kind: type) -> dict[str, Any]:
     """Return a class's own annotations. A name that only type checkers import becomes a forward reference."""
-    if sys.version_info >= (3, 14):
-        return annotationlib.get_annotations(kind, format=annotationlib.Format.FORWARDREF)
-    return inspect.get_annotations(kind)
+    return annotationlib.get_annotations(kind, format=annotationlib.Format.FORWARDREF)
 
 
 def evaluated(annotation: Any, owner: Any) -> Any:

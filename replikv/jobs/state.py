@@ -14,7 +14,7 @@ import dataclasses
 import math
 import time
 from dataclasses import dataclass
-from typing import Any, Final, Literal, NamedTuple, Self, TypeAlias, TypeVar
+from typing import Any, Final, Literal, NamedTuple, Self
 
 import trio
 
@@ -37,12 +37,11 @@ __all__ = [
     "time_of_day",
 ]
 
-T = TypeVar("T")
 
 PREFIX: Final = "_replikv/jobs/"
 CANDIDATES: Final = f"{leadership.PREFIX}job "
 
-RunOutcome: TypeAlias = Literal["running", "done", "failed", "timed out", "cut off", "not begun"]
+type RunOutcome = Literal["running", "done", "failed", "timed out", "cut off", "not begun"]
 
 OUTCOMES: Final = ("done", "failed", "timed out", "cut off")
 """The outcomes of runs that have taken place. Only these appear in the history."""
@@ -207,7 +206,7 @@ class JobHistory:
         """Parse a stored value, and ignore any part that is malformed. Later releases may add fields to a run."""
         fields = stored if isinstance(stored, dict) else {}
 
-        def field(name: str, default: T) -> T:
+        def field[T](name: str, default: T) -> T:
             return fields[name] if type(fields.get(name)) is type(default) else default
 
         rows = (row[: len(_RUN_TYPES)] for row in field("runs", list[Any]()) if type(row) is list)

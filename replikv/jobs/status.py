@@ -16,7 +16,7 @@ import functools
 import itertools
 import shlex
 from collections.abc import Callable, Iterator
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -51,7 +51,6 @@ __all__ = [
     "rerun_advice",
 ]
 
-T = TypeVar("T")
 
 TOLERANCE_S: Final = (10.0, 60.0)
 """A job is overdue once it is two intervals late, limited to this range. The minimum covers a failover."""
@@ -236,7 +235,7 @@ def _suspect(store: Store, name: str) -> list[JobStatus]:
     return [job] if (job := JobStatus(store, name)).exists else []
 
 
-async def _scan(store: Store, examine: Callable[[Store, str], list[T]]) -> list[T]:
+async def _scan[T](store: Store, examine: Callable[[Store, str], list[T]]) -> list[T]:
     found = []
     for number, name in enumerate(job_names(store), 1):
         found += examine(store, name)

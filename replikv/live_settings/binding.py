@@ -7,7 +7,7 @@ import types
 from collections import deque
 from collections.abc import Container, Iterable, Iterator, Mapping
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from replikv.errors import ConfigurationError, SchemaError
 from replikv.introspection.annotations import alternatives, is_unresolved, notes_of
@@ -39,10 +39,10 @@ from replikv.masking import HIDDEN, error_text, holds_secret, quotes, redact, te
 
 __all__ = ["Binding", "BoundField", "Refusal", "Values"]
 
-Values: TypeAlias = Mapping[str, bytes | None]
+type Values = Mapping[str, bytes | None]
 """Maps each key to its encoded value, or to None if the key is absent."""
 
-_Secrets: TypeAlias = dict[str, tuple[list[Any], list[Any]]]
+type _Secrets = dict[str, tuple[list[Any], list[Any]]]
 """Maps the key of each field that has any to its declared secrets and its credentials."""
 
 REASON_CHARACTERS_MAX: Final = 300

@@ -7,7 +7,7 @@ import operator
 import types
 from collections.abc import Callable, Collection
 from functools import partial
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from replikv.introspection.fields import ATOMS, MISSING, library_of
 from replikv.live_settings.caches import UPDATES, cached_names
@@ -24,7 +24,6 @@ __all__ = [
     "update_in_place",
 ]
 
-T = TypeVar("T")
 
 FIELDS_SET: Final = "__pydantic_fields_set__"
 _PRIVATE: Final = "__pydantic_private__"
@@ -65,7 +64,7 @@ def _setter(settings: Any, namespace: dict[str, Any], name: str, value: object) 
     return partial(namespace.pop, name, None) if value is MISSING else partial(namespace.__setitem__, name, value)
 
 
-def clone(settings: T) -> T:
+def clone[T](settings: T) -> T:
     """Return a shallow copy without the values of cached properties."""
     made: Any = copy.copy(settings)
     for name in cached_names(made.__class__):
@@ -96,7 +95,7 @@ def copied(value: Any, depth: int = COPY_DEPTH_MAX) -> Any:
     return made
 
 
-def copied_objects(settings: T, depth: int = COPY_DEPTH_MAX) -> T:
+def copied_objects[T](settings: T, depth: int = COPY_DEPTH_MAX) -> T:
     """Copy a settings object and those nested in it, and share their lists and dicts, which may be large."""
     made = clone(settings)
     for name, item in attributes_of(made).items():

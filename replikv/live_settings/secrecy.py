@@ -17,7 +17,7 @@ import re
 import typing
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from replikv.errors import EncodingError
 from replikv.introspection.fields import types_in
@@ -38,7 +38,7 @@ GATEWAY_TEXTS: Final = RESERVED_PREFIX + "json/"
 
 _LONE_URL: Final = re.compile(r"[\w+.-]+://[^\s;]+")
 
-IsSecret: TypeAlias = Callable[[Any], bool]
+type IsSecret = Callable[[Any], bool]
 """Returns whether one plain value of a particular key is or contains a secret. It can be called in any thread."""
 
 

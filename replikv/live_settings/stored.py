@@ -11,14 +11,13 @@ field therefore does not touch a large table, except in these cases:
 """
 
 from collections.abc import Callable, Hashable, Mapping
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 from replikv.introspection.fields import MISSING
 from replikv.machine.values import decode_value
 
 __all__ = ["Stored", "StoredValues"]
 
-T = TypeVar("T")
 
 RESULTS_MAX: Final = 32
 """How many results are kept for a value. There is one for each error message that was checked for its secrets."""
@@ -47,7 +46,7 @@ class Stored:
             self._plain = decode_value(self.data)
         return self._plain
 
-    def result_of(self, function: Callable[..., T], *arguments: Hashable) -> T:
+    def result_of[T](self, function: Callable[..., T], *arguments: Hashable) -> T:
         """Return ``function(*arguments, self.plain)``, which is cached."""
         if (result := self._results.get((function, arguments), MISSING)) is MISSING:
             if len(self._results) >= RESULTS_MAX:
@@ -56,5 +55,5 @@ class Stored:
         return result  # type: ignore[no-any-return]
 
 
-StoredValues: TypeAlias = Mapping[str, Stored | None]
+type StoredValues = Mapping[str, Stored | None]
 """Maps each key to its value, or to None if the key is absent."""

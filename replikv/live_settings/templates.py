@@ -26,7 +26,7 @@ import numbers
 import typing
 import uuid
 from collections.abc import Callable, Collection, Iterator, Mapping
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from replikv.errors import ConfigurationError
 from replikv.introspection.annotations import alternatives
@@ -38,7 +38,7 @@ from replikv.live_settings.tracing import Trace, assigned_by, checked_by, trace
 
 __all__ = ["Live", "Template", "Version"]
 
-Live: TypeAlias = "Mapping[str, Live] | None"
+type Live = Mapping[str, Live] | None
 """Maps each live field of an object to its own live fields. None means that all are live."""
 
 _SCALARS: Final = (str, bytes, numbers.Number, datetime.date, datetime.time, datetime.timedelta, uuid.UUID)

@@ -26,7 +26,7 @@ import weakref
 import zlib
 from collections.abc import Iterable, Iterator
 from functools import partial
-from typing import Any, Final, Protocol, TypeAlias, cast
+from typing import Any, Final, Protocol, cast
 
 from replikv.errors import CompactedError, FutureRevisionError, InternalError
 from replikv.machine.attachments import Attachments
@@ -47,13 +47,13 @@ from replikv.machine.value_cache import Cell
 
 __all__ = ["SCAN_KEYS_MAX", "SCAN_KEYS_MIN", "Change", "Changes", "KeyWrite", "Keyspace", "Pin"]
 
-Change: TypeAlias = tuple[str, Record, Record | None]
+type Change = tuple[str, Record, Record | None]
 """A change to one key, as (key, new record, previous record). The last item is None if the key did not exist."""
-Changes: TypeAlias = tuple[Change, ...]
+type Changes = tuple[Change, ...]
 """All changes in one revision, in the order the command made them. Each key appears at most once."""
-KeyWrite: TypeAlias = tuple[str, bytes | None, int]
+type KeyWrite = tuple[str, bytes | None, int]
 """A write to one key, as (key, value, lease). A value of None deletes the key."""
-_Pins: TypeAlias = dict[int, tuple[int, object]]
+type _Pins = dict[int, tuple[int, object]]
 """Maps each pin's id to (pinned revision, weak reference).
 
 When the pin is garbage collected, the weak reference's callback removes the entry.

@@ -11,7 +11,7 @@ import operator
 import struct
 import zlib
 from collections.abc import Iterable, Sequence
-from typing import Final, NewType, TypeAlias
+from typing import Final, NewType
 
 __all__ = [
     "Record",
@@ -31,7 +31,7 @@ __all__ = [
 ]
 
 Record = NewType("Record", bytes)
-Records: TypeAlias = tuple[list[str], list[Record]]
+type Records = tuple[list[str], list[Record]]
 """Keys, and a record for each of them."""
 
 RECORD_HEADER: Final = struct.Struct("<QQQQB")

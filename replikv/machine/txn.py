@@ -26,7 +26,7 @@ import enum
 import heapq
 import struct
 from collections.abc import Collection, Iterator, Sequence
-from typing import Any, Final, NamedTuple, TypeAlias, cast
+from typing import Any, Final, NamedTuple, cast
 
 from replikv.machine.commands import CommandRejectedError, Operation
 from replikv.machine.envelope import ResultStatus
@@ -159,7 +159,7 @@ class RawTxn(NamedTuple):
     otherwise: Sequence[Step]
 
 
-Step: TypeAlias = Put | Delete | Get | RawTxn
+type Step = Put | Delete | Get | RawTxn
 
 
 class RawKeyValue(NamedTuple):

@@ -25,14 +25,14 @@ import datetime
 import sys
 import uuid
 from collections.abc import Callable
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from replikv.machine.record import Record, value_of
 from replikv.machine.values import decode_value
 
 __all__ = ["CacheBudget", "Cell", "fill_cell", "reserve_cell"]
 
-Cell: TypeAlias = list[Any]
+type Cell = list[Any]
 """A cache slot. It is either empty, or holds a value and a function that copies it (None if the value is immutable)."""
 
 KEYS_MAX: Final = 5000
@@ -55,7 +55,7 @@ _MUTABLE: Final = frozenset({dict, list, set})
 _SIMPLE: Final = frozenset({str, bytes, int, float})
 """Types whose ``__sizeof__`` is their whole size. It is several times faster than ``sys.getsizeof``."""
 
-_Step: TypeAlias = tuple[int, Any, Any]
+type _Step = tuple[int, Any, Any]
 """How to copy a nested container: (its parent's number, its key or index there, the container).
 
 The outermost container has the number 0, and the others are numbered in the order of their steps. Immutable elements

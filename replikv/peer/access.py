@@ -2,7 +2,6 @@
 
 import enum
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 import trio
 
@@ -11,8 +10,6 @@ from replikv.process.forked import forked_error
 from replikv.process.loop_thread import LoopThread
 
 __all__ = ["Access", "PeerState"]
-
-T = TypeVar("T")
 
 
 class ClosedInOtherThreadError(ClusterClosedError, WrongThreadError):
@@ -96,7 +93,7 @@ class Access:
         if self.thread is not None:
             self.thread.call_soon(function)
 
-    def call(self, function: Callable[[], T], timeout_s: float) -> T:
+    def call[T](self, function: Callable[[], T], timeout_s: float) -> T:
         """Call a function in the peer's thread and return its result. Raises UnavailableError on timeout."""
         return function() if self.thread is None else self.thread.call(function, timeout_s)
 

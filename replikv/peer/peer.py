@@ -5,7 +5,7 @@ import os
 from collections import ChainMap
 from collections.abc import Callable, Coroutine, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -35,8 +35,6 @@ from replikv.storage.backups import Backup
 from replikv.storage.base import Identity
 
 __all__ = ["Peer"]
-
-P = TypeVar("P", bound=Proposal)
 
 
 class Peer:
@@ -112,7 +110,7 @@ class Peer:
         driver.proposals.add(proposal)
         return proposal
 
-    def propose_as(self, make: type[P], kind: int, payload: bytes, caller: Any) -> P | None:
+    def propose_as[P: Proposal](self, make: type[P], kind: int, payload: bytes, caller: Any) -> P | None:
         """Queue a proposal for a caller outside trio, and return it. ``make`` is the proposal class to instantiate.
 
         This is a fast path. It returns None if the command has to go through :meth:`propose` instead.

@@ -5,7 +5,7 @@ import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
 from types import MethodType
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 import trio
 
@@ -19,8 +19,6 @@ __all__ = [
     "running_loop",
     "without_waiting",
 ]
-
-F = TypeVar("F", bound=Callable[..., object])
 
 
 class User(Protocol):
@@ -46,7 +44,7 @@ _not_waiting: Final[set[trio.lowlevel.Task]] = set()
 _repeatable: Final[set[object]] = set()
 
 
-def repeatable(method: F) -> F:
+def repeatable[F: Callable[..., object]](method: F) -> F:
     """Mark a method as always safe to retry, so that a caller that gives up on a stalled peer gets UnavailableError."""
     _repeatable.add(method)
     return method

@@ -7,7 +7,7 @@ import signal
 import threading
 from collections.abc import Callable
 from threading import get_ident
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 import trio
 
@@ -19,8 +19,6 @@ from replikv.process.results import Result, capture
 from replikv.process.stalls import current_stall_detector
 
 __all__ = ["LoopThread", "asyncio_task", "check_trio", "in_trio"]
-
-T = TypeVar("T")
 
 
 def in_trio() -> bool:
@@ -117,7 +115,7 @@ class LoopThread:
         """Return whether the event loop is at most ``within_s`` behind schedule. Thread-safe and non-blocking."""
         return self.is_current or self.stall_detector.late_s <= within_s
 
-    def call(self, function: Callable[[], T], within_s: float) -> T:
+    def call[T](self, function: Callable[[], T], within_s: float) -> T:
         """Call a function in the loop's thread and return its result.
 
         Raises UnavailableError if the loop does not run the function in time, since the loop may itself be waiting for

@@ -8,11 +8,9 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from types import FrameType
-from typing import TypeVar, cast
+from typing import cast
 
 __all__ = ["MainStack", "current_frames", "outermost_self"]
-
-T = TypeVar("T")
 
 
 class MainStack:
@@ -59,7 +57,7 @@ def current_frames() -> dict[int, FrameType]:
     return _call_without_gc(read) if sys.version_info < (3, 11, 9) else read()
 
 
-def _call_without_gc(function: Callable[..., T], *args: object) -> T:
+def _call_without_gc[T](function: Callable[..., T], *args: object) -> T:
     """Call a built-in function that accesses another thread's frame.
 
     On Python 3.11, any allocation can start a garbage collection, whose finalizers let other threads run. If one of

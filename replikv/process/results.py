@@ -2,16 +2,14 @@
 
 import math
 from collections.abc import Callable
-from typing import Generic, NoReturn, TypeAlias, TypeVar
+from typing import NoReturn
 
 import trio
 
 __all__ = ["Raised", "Result", "Returned", "Sleeper", "capture"]
 
-T = TypeVar("T")
 
-
-class Returned(Generic[T]):
+class Returned[T]:
     """The result of a call that returned a value."""
 
     __slots__ = ("value",)
@@ -40,10 +38,10 @@ class Raised:
             del self.error  # break the reference cycle through the traceback
 
 
-Result: TypeAlias = Returned[T] | Raised
+type Result[T] = Returned[T] | Raised
 
 
-def capture(function: Callable[..., T], *args: object) -> Result[T]:
+def capture[T](function: Callable[..., T], *args: object) -> Result[T]:
     """Call a function and capture its return value or any exception that it raises."""
     try:
         return Returned(function(*args))
@@ -51,7 +49,7 @@ def capture(function: Callable[..., T], *args: object) -> Result[T]:
         return Raised(exc.with_traceback(exc.__traceback__ and exc.__traceback__.tb_next))
 
 
-class Sleeper(Generic[T]):
+class Sleeper[T]:
     """The current task's wait for one result.
 
     The result is stored here because ``trio.lowlevel.reschedule`` can deliver only objects of the ``outcome`` package,

@@ -17,13 +17,12 @@ import contextlib
 import errno
 import time
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
 __all__ = ["SIMULATED_WAIT", "NoThreadError", "run_in_thread", "try_in_thread"]
 
-T = TypeVar("T")
 
 THREADS_MAX: Final = 32
 """The maximum number of concurrent blocking calls across all peers in one trio run. A peer needs threads for a few
@@ -92,7 +91,7 @@ def _yielding_gil(has_work: Callable[[], bool]) -> Iterator[None]:
             trio.lowlevel.remove_instrument(yielder)
 
 
-async def run_in_thread(
+async def run_in_thread[T](
     call: Callable[..., T], *args: object, limiter: trio.CapacityLimiter | None = None, abandon_on_cancel: bool = False
 ) -> T:
     """Run a short blocking call in a thread and return its result. By default, cancellation waits for it to finish."""
@@ -114,7 +113,7 @@ async def run_in_thread(
         return call(*args)
 
 
-async def try_in_thread(
+async def try_in_thread[T](
     call: Callable[..., T],
     *args: object,
     limiter: trio.CapacityLimiter,

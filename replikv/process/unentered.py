@@ -8,12 +8,9 @@ import functools
 import warnings
 import weakref
 from collections.abc import Callable
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, cast
 
 __all__ = ["MustEnter", "must_enter_if_tested", "must_enter_untested"]
-
-P = ParamSpec("P")
-M = TypeVar("M")
 
 
 class MustEnter:
@@ -67,17 +64,17 @@ class _AsyncContextManager(MustEnter):
         return self._manager.__aexit__(*details)
 
 
-def must_enter_untested(function: Callable[P, M]) -> Callable[P, M]:
+def must_enter_untested[**P, M](function: Callable[P, M]) -> Callable[P, M]:
     """Decorator for a ``*_nowait`` method: its result raises TypeError if tested for truth, and warns if discarded."""
     return _checked(function, must_enter_untested)
 
 
-def must_enter_if_tested(function: Callable[P, M]) -> Callable[P, M]:
+def must_enter_if_tested[**P, M](function: Callable[P, M]) -> Callable[P, M]:
     """Decorator that makes a method's result warn if it is tested for truth and then discarded unentered."""
     return _checked(function, must_enter_if_tested)
 
 
-def _checked(function: Callable[P, M], decorator: object) -> Callable[P, M]:
+def _checked[**P, M](function: Callable[P, M], decorator: object) -> Callable[P, M]:
     @functools.wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> M:
         result: object = function(*args, **kwargs)

@@ -5,7 +5,7 @@ import sys
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
 from types import FrameType, TracebackType
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -18,8 +18,6 @@ from replikv.store.lowlevel.lines import any_contenders, counting, line_of, wait
 from replikv.store.lowlevel.records import scope_of
 
 __all__ = ["Acquirable", "Holders"]
-
-T = TypeVar("T")
 
 
 class Holders:
@@ -58,7 +56,7 @@ class Holders:
         finally:
             self._tasks.remove(task)
 
-    async def enter(self, block: AbstractAsyncContextManager[T]) -> T:
+    async def enter[T](self, block: AbstractAsyncContextManager[T]) -> T:
         """Enter a context manager and record it for the current task. Called from a recipe's ``__aenter__``."""
         statement = sys._getframe(1).f_back
         value = await block.__aenter__()

@@ -7,7 +7,7 @@ import inspect
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -24,7 +24,7 @@ from replikv.recipes.runs import Run
 
 __all__ = ["CutOff", "JobFunction", "Missed", "Schedule", "scheduler_of"]
 
-JobFunction = TypeVar("JobFunction", bound=Callable[[], object] | Callable[[Run], object])
+type JobFunction = Callable[[], object] | Callable[[Run], object]
 
 
 class Schedule:
@@ -136,7 +136,7 @@ class Schedule:
                     return await _call(job, run)
         return await _call(job, unfenced_run(job))
 
-    def every(
+    def every[F: JobFunction](
         self,
         *,
         days: float | enum.Enum | Callable[[], float | enum.Enum] = 0,
@@ -149,7 +149,7 @@ class Schedule:
         timeout_s: float | None = None,
         retries: int = 0,
         grace_s: float | None = None,
-    ) -> Callable[[JobFunction], JobFunction]:
+    ) -> Callable[[F], F]:
         """Return a decorator that runs a function at a fixed interval.
 
         A job that is new to the cluster runs immediately. If a run starts more than a tenth of the interval late, the
@@ -198,7 +198,7 @@ class Schedule:
             grace_s=grace_s,
         )
 
-    def cron(
+    def cron[F: JobFunction](
         self,
         line: str | enum.Enum | Callable[[], str | enum.Enum],
         *,
@@ -209,7 +209,7 @@ class Schedule:
         timeout_s: float | None = None,
         retries: int = 0,
         grace_s: float | None = None,
-    ) -> Callable[[JobFunction], JobFunction]:
+    ) -> Callable[[F], F]:
         """Return a decorator that runs a function on a cron schedule. Requires the ``replikv[cron]`` extra.
 
         When daylight saving time starts or ends, a job with a fixed time of day runs exactly once: at the end of a
@@ -249,7 +249,7 @@ class Schedule:
             grace_s=grace_s,
         )
 
-    def forever(self, *, name: str | None = None) -> Callable[[JobFunction], JobFunction]:
+    def forever[F: JobFunction](self, *, name: str | None = None) -> Callable[[F], F]:
         """Return a decorator that keeps a function, such as a feed consumer, running in one process.
 
         If the function returns or raises an exception, or its process dies, it is started again. The delay starts at
@@ -278,7 +278,7 @@ class Schedule:
             PERMANENT, name, "once", "repeat", timeout_s=None, retries=0, grace_s=0, kind=PermanentJob
         )
 
-    def _decorator(
+    def _decorator[F: JobFunction](
         self,
         when: Trigger | Callable[[], Trigger],
         name: str | None,
@@ -289,7 +289,7 @@ class Schedule:
         retries: int,
         grace_s: float | None,
         kind: type[Job] = Job,
-    ) -> Callable[[JobFunction], JobFunction]:
+    ) -> Callable[[F], F]:
         if missed not in ("once", "all", "skip"):
             raise ConfigurationError(f"missed must be 'once', 'all' or 'skip', not {missed!r:.100}")
         if cut_off not in ("skip", "repeat"):
@@ -303,7 +303,7 @@ class Schedule:
         # The origin gets this constant description, so a change of the settings cannot look like a name conflict.
         trigger, evaluate = (Never("unscheduled"), when) if callable(when) else (when, None)
 
-        def declare(function: JobFunction) -> JobFunction:
+        def declare(function: F) -> F:
             job_name = getattr(function, "__name__", None) if name is None else name
             if not isinstance(job_name, str) or not 0 < len(job_name) <= 200 or "/" in job_name:
                 raise ConfigurationError(

@@ -12,7 +12,7 @@ import os
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from replikv.errors import InternalError, StorageError
 from replikv.process.forks import register_at_fork
@@ -33,7 +33,6 @@ __all__ = [
     "storage_error",
 ]
 
-T = TypeVar("T")
 
 SECTOR_BYTES: Final = 512
 """The number of bytes that a disk writes atomically. etcd and SQLite also assume 512. Disks with 4096-byte sectors give
@@ -331,7 +330,7 @@ def remove_temporaries(filesystem: FileSystem, directory: Path, *, keep: str = "
             filesystem.unlink(directory / name)
 
 
-def _wait_for_descriptor(call: Callable[[Path], T], path: Path) -> T:
+def _wait_for_descriptor[T](call: Callable[[Path], T], path: Path) -> T:
     """Call a function that opens a directory, retrying while the process is out of file descriptors.
 
     Retrying is necessary because the caller may be in the middle of a directory update that it cannot abandon.

@@ -11,7 +11,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import fsspec
 
@@ -20,7 +20,6 @@ from replikv.storage.filesystem import File, FileSystem
 
 __all__ = ["RemoteFileSystem"]
 
-T = TypeVar("T")
 
 BLOCK_BYTES: Final = 8 * 1024 * 1024
 """The size of one upload or download request. S3 needs at least 5 MiB."""
@@ -253,7 +252,7 @@ class _InlineExecutor(ThreadPoolExecutor):
     Python shuts down real executors before running ``atexit`` handlers, which may write the final backup.
     """
 
-    def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+    def submit[T](self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         future: Future[T] = Future()
         try:
             future.set_result(function(*args, **kwargs))

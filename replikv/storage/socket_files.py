@@ -24,7 +24,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, Literal, TypeVar
+from typing import Final, Literal
 
 from replikv.process.sigpipe import NO_SIGNAL
 
@@ -40,7 +40,6 @@ __all__ = [
     "unix_socket",
 ]
 
-T = TypeVar("T")
 
 HOST: Final = "127.0.0.1"
 
@@ -63,7 +62,7 @@ def random_field() -> bytes:
     return secrets.token_hex(32).encode()
 
 
-def retry_while_in_use(operation: Callable[[], T]) -> T:
+def retry_while_in_use[T](operation: Callable[[], T]) -> T:
     """Briefly retry a file operation. On Windows, renaming a file and reading it exclude each other."""
     for _ in range(10):
         with contextlib.suppress(PermissionError):

@@ -2,13 +2,13 @@
 
 import dataclasses
 from dataclasses import dataclass
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 from replikv.store.entry import Entry
 
 __all__ = ["Change", "Kind"]
 
-Kind: TypeAlias = Literal["put", "delete", "expire", "progress"]
+type Kind = Literal["put", "delete", "expire", "progress"]
 """The kind of a :class:`Change`."""
 
 

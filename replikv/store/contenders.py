@@ -23,7 +23,7 @@ import itertools
 import sys
 from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import trio
 
@@ -50,7 +50,7 @@ from replikv.store.watches.subscriptions import Subscription
 
 __all__ = ["Claim", "Contenders", "Rule"]
 
-Rule: TypeAlias = Callable[[Sequence[Entry]], Sequence[Entry]]
+type Rule = Callable[[Sequence[Entry]], Sequence[Entry]]
 """A function that decides which contenders to wait for.
 
 It receives the contenders that are ahead in the queue, in order. The wait ends when it returns an empty sequence.

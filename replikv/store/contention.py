@@ -7,7 +7,7 @@ The queues only save work: isolation comes from the comparisons in each command.
 and waits only for the cluster while it has the turn, so there can be no deadlock.
 """
 
-from typing import Self, TypeAlias
+from typing import Self
 
 import trio
 
@@ -16,10 +16,10 @@ from replikv.process.loop_thread import in_trio
 
 __all__ = ["Contended", "RetryQueues", "Turn"]
 
-Contended: TypeAlias = str | KeyRange
+type Contended = str | KeyRange
 """A key or range that transactions both read and write."""
 
-RetryQueues: TypeAlias = dict[Contended, trio.lowlevel.ParkingLot]
+type RetryQueues = dict[Contended, trio.lowlevel.ParkingLot]
 """The waiting transactions. A queue exists exactly as long as some transaction has its turn."""
 
 

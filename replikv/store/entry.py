@@ -3,7 +3,7 @@
 import dataclasses
 import enum
 from dataclasses import dataclass
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final, Literal
 
 from replikv.machine.record import Record, unpack_record
 from replikv.machine.values import decode_value
@@ -25,7 +25,7 @@ class _Absent(enum.Enum):
 ABSENT: Final = _Absent.ABSENT
 """The sentinel for a missing key in ``compare_and_set`` and ``Compare.value``. None is an ordinary value."""
 
-Absent: TypeAlias = Literal[_Absent.ABSENT]
+type Absent = Literal[_Absent.ABSENT]
 """The type of :data:`ABSENT`."""
 
 

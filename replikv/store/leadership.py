@@ -12,7 +12,7 @@ import inspect
 from collections.abc import AsyncGenerator, Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Any, Final, Self
 
 from replikv.errors import (
     ClusterClosedError,
@@ -29,7 +29,6 @@ from replikv.store.txn import Compare
 
 __all__ = ["PREFIX", "Leadership", "LeadershipRound", "candidates", "lead"]
 
-T = TypeVar("T")
 
 PREFIX: Final = "_replikv/leading/"
 """Each key consists of PREFIX, the name (with % and / percent-encoded), a slash, and the lease ID as 16 hex digits."""
@@ -67,7 +66,7 @@ class Leadership:
         return self.lease.remaining_s
 
 
-class LeadershipRound(Generic[T]):
+class LeadershipRound[T]:
     """A context manager for one iteration of the loop in ``Cluster.lead``, shared by all three APIs.
 
     It suppresses the LeaseExpiredError raised when the leadership is lost, so that the loop can campaign again.

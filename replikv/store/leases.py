@@ -15,7 +15,7 @@ import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, Literal, Protocol, TypeAlias, runtime_checkable
+from typing import Final, Literal, Protocol, runtime_checkable
 
 import trio
 
@@ -71,7 +71,7 @@ class _Keep(enum.Enum):
 KEEP: Final = _Keep.KEEP
 """A sentinel for the ``lease`` argument of a put: the key keeps its current lease, or stays without one."""
 
-Keep: TypeAlias = Literal[_Keep.KEEP]
+type Keep = Literal[_Keep.KEEP]
 """The type of :data:`KEEP`."""
 
 

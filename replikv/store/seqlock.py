@@ -12,7 +12,7 @@ therefore takes a slower path, which reads the map as it was before the write.
 
 import time
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from replikv.errors import WrongThreadError
 from replikv.machine.keyspace import Keyspace
@@ -21,7 +21,6 @@ from replikv.peer.replicator import Replicator
 
 __all__ = ["read_consistent", "record_during_change", "wait_for_writer"]
 
-T = TypeVar("T")
 
 PAUSE_S: Final = 0.0002
 """How long a reader sleeps between checks for the end of a write. Writing a thousand keys takes a few milliseconds."""
@@ -49,7 +48,7 @@ def wait_for_writer(replicator: Replicator, keyspace: Keyspace) -> bool:
     return False
 
 
-def read_consistent(
+def read_consistent[T](
     replicator: Replicator,
     read: Callable[[Keyspace], T],
     interrupting: Callable[[Keyspace], T],

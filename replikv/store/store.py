@@ -5,7 +5,7 @@ import math
 import struct
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from functools import partial
-from typing import Any, Final, TypeVar, TypeVarTuple
+from typing import Any, Final
 
 import trio
 
@@ -63,8 +63,6 @@ from replikv.store.watches.watch import Watch, WatchOptions
 __all__ = ["Store"]
 
 MAP: Final = int(CommandKind.MAP)  # a plain int avoids an enum attribute lookup for every command
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 _unpack_revision: Final = struct.Struct(">xQ").unpack_from
 
@@ -124,7 +122,7 @@ class Store(LocalReads):
     def _error_text(self, error: BaseException | str, *, is_stored: bool = False) -> str:
         return error_text(error, () if is_stored else self._link.bindings or ())
 
-    def _run_local(self, create: Callable[[Store], T]) -> Callable[[], T]:
+    def _run_local[T](self, create: Callable[[Store], T]) -> Callable[[], T]:
         key = partial(create)  # unique, even if several callers pass the same class
 
         def get() -> T:
@@ -156,7 +154,7 @@ class Store(LocalReads):
         """
         return Store._linked(self._link, self._prefix + check_text("prefix", prefix))
 
-    def typed(
+    def typed[T](
         self,
         prefix: str,
         record_class: type[T],
@@ -492,7 +490,7 @@ class Store(LocalReads):
             # The transaction puts a key with ``lease=KEEP``, but a concurrent write changed that key's lease. This
             # replica has now applied that write, so retry.
 
-    async def transact(self, fn: Callable[[Transaction, *Ts], T], *args: *Ts) -> T:
+    async def transact[*Ts, T](self, fn: Callable[[Transaction, *Ts], T], *args: *Ts) -> T:
         """Run ``fn(tx, *args)`` as a single transaction, retrying on conflict, and return its result.
 
         ::

@@ -13,7 +13,7 @@ import inspect
 import itertools
 from collections.abc import Callable, Container, Iterator
 from operator import itemgetter
-from typing import Any, Final, TypeVar, TypeVarTuple, cast
+from typing import Any, Final, cast
 
 import trio
 
@@ -38,8 +38,6 @@ from replikv.store.views import Items, Keys, Rows, Values
 
 __all__ = ["Transaction", "run_transaction"]
 
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 _MAP: Final = int(CommandKind.MAP)
 
@@ -323,7 +321,7 @@ class Transaction:
         return found
 
 
-async def run_transaction(run: Run, scope: str, fn: Callable[[Transaction, *Ts], T], args: tuple[*Ts]) -> T:
+async def run_transaction[*Ts, T](run: Run, scope: str, fn: Callable[[Transaction, *Ts], T], args: tuple[*Ts]) -> T:
     """Implement ``Store.transact``."""
     if inspect.iscoroutinefunction(fn) or not callable(fn):
         raise ConfigurationError(
@@ -335,7 +333,7 @@ async def run_transaction(run: Run, scope: str, fn: Callable[[Transaction, *Ts],
         return await _attempt_until_done(run, turn, scope, fn, args)
 
 
-async def _attempt_until_done(
+async def _attempt_until_done[*Ts, T](
     run: Run, turn: Turn, scope: str, fn: Callable[[Transaction, *Ts], T], args: tuple[*Ts]
 ) -> T:
     replicator = run.replicator
@@ -383,7 +381,7 @@ async def _attempt_until_done(
         fresh = False
 
 
-def _run(fn: Callable[[Transaction, *Ts], T], tx: Transaction, args: tuple[*Ts]) -> Result[T]:
+def _run[*Ts, T](fn: Callable[[Transaction, *Ts], T], tx: Transaction, args: tuple[*Ts]) -> Result[T]:
     try:
         value = fn(tx, *args)
     except Exception as exc:  # every exception from the function is passed on to the caller

@@ -3,7 +3,7 @@
 import itertools
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final, Literal
 
 from replikv.errors import ConfigurationError, DuplicateKeyError, LeaseExpiredError, ValueTooLargeError
 from replikv.machine import txn as machine_txn
@@ -36,7 +36,7 @@ __all__ = [
     "nothing_to_keep",
 ]
 
-Operator: TypeAlias = Literal["==", "!=", "<", ">"]
+type Operator = Literal["==", "!=", "<", ">"]
 
 _RELATIONS: Final[dict[str, Relation]] = {
     "==": Relation.EQUAL,
@@ -216,7 +216,7 @@ class Txn:
     otherwise: Iterable[Operation] = ()
 
 
-Operation: TypeAlias = Put | Delete | DeleteRange | Get | GetRange | Txn
+Operation = Put | Delete | DeleteRange | Get | GetRange | Txn
 """Any operation that a transaction can contain."""
 
 

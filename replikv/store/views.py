@@ -4,36 +4,38 @@ import contextlib
 import inspect
 import itertools
 from collections.abc import Callable, Generator, ItemsView, Iterable, Iterator, KeysView, MappingView, ValuesView
-from dataclasses import dataclass
 from types import GeneratorType
-from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from replikv.errors import ClusterClosedError, CompactedError, FutureRevisionError, ReplikvError
 from replikv.store.scans import Scan
 
 __all__ = ["Items", "Keys", "Rows", "Values"]
 
-T_co = TypeVar("T_co", covariant=True)
 
-Convert: TypeAlias = Callable[[Iterable[tuple[str, Any]]], Generator[T_co]]
+type Convert[T] = Callable[[Iterable[tuple[str, Any]]], Generator[T]]
 """Lazily turns full keys and their stored data into the elements of a view."""
 
 REPR_ELEMENTS_MAX: Final = 100
 
 
-@dataclass(slots=True)
-class Rows(Generic[T_co]):
+class Rows[T]:
     """The contents of a view: the stored data of a range, and how to convert it.
 
     If ``convert`` skips and reports invalid values, ``convert_quietly`` skips the same ones without reporting them.
     """
 
-    stored: Scan | dict[str, Any]
-    scope: str
-    convert: Convert[T_co]
-    convert_quietly: Convert[T_co] | None = None
+    __slots__ = ("convert", "convert_quietly", "scope", "stored")
 
-    def elements(self) -> Iterator[T_co]:
+    def __init__(
+        self, stored: Scan | dict[str, Any], scope: str, convert: Convert[T], convert_quietly: Convert[T] | None = None
+    ) -> None:
+        self.stored = stored
+        self.scope = scope
+        self.convert: Final = convert  # final, so that type checkers infer that the views are covariant
+        self.convert_quietly: Final = convert_quietly
+
+    def elements(self) -> Iterator[T]:
         """Iterate over the elements without reporting invalid values."""
         return (self.convert_quietly or self.convert)(self.stored.items())
 
@@ -44,7 +46,7 @@ class Rows(Generic[T_co]):
         return element in [*(self.convert_quietly or self.convert)([(name, data)])]
 
 
-class _View(MappingView, Generic[T_co]):
+class _View[T](MappingView):
     """A range of the map in key order, which supports ``len``, ``in``, truth tests and a generator's methods.
 
     Unless it is :meth:`live`, a view is also an iterator, and programs rely on that: ``while batch := list(islice(view,
@@ -55,9 +57,9 @@ class _View(MappingView, Generic[T_co]):
 
     __slots__ = ("__weakref__", "_cursor", "_restarts", "_source")
 
-    def __init__(self, source: Rows[T_co] | Callable[[], Self]) -> None:
+    def __init__(self, source: Rows[T] | Callable[[], Self]) -> None:
         self._source = source
-        self._cursor: Generator[T_co] | None = None
+        self._cursor: Generator[T] | None = None
         self._restarts = callable(source)
 
     @classmethod
@@ -67,20 +69,20 @@ class _View(MappingView, Generic[T_co]):
             read()  # invalid arguments are reported now, and the state of the replica when the view is used
         return cls(read)
 
-    def _rows(self) -> Rows[T_co]:
+    def _rows(self) -> Rows[T]:
         return self._source if isinstance(self._source, Rows) else self._source()._rows()
 
-    def __iter__(self) -> Iterator[T_co]:
+    def __iter__(self) -> Iterator[T]:
         return self._start() if self._restarts and self._cursor is None else self._resume()
 
-    def __next__(self) -> T_co:
+    def __next__(self) -> T:
         return next(self._cursor or self._resume())
 
-    def send(self, value: None, /) -> T_co:
+    def send(self, value: None, /) -> T:
         """Return the next element, as a generator does."""
         return self._resume().send(value)
 
-    def throw(self, *exception: Any) -> T_co:
+    def throw(self, *exception: Any) -> T:
         """Raise an exception inside the scan, as a generator does."""
         return self._resume().throw(*exception)
 
@@ -93,7 +95,7 @@ class _View(MappingView, Generic[T_co]):
             self._source = Rows({}, self._source.scope, self._source.convert)
             self._resume().close()
 
-    def __reversed__(self) -> Iterator[T_co]:
+    def __reversed__(self) -> Iterator[T]:
         return reversed([*self._start()])
 
     def __len__(self) -> int:
@@ -113,16 +115,16 @@ class _View(MappingView, Generic[T_co]):
             return f"<{type(self).__name__}: {exc}>"
         return f"{type(self).__name__}([{', '.join(shown)}{', ...' if len(shown) == REPR_ELEMENTS_MAX else ''}])"
 
-    def _resume(self) -> Generator[T_co]:
+    def _resume(self) -> Generator[T]:
         self._cursor = self._cursor or self._start()
         return self._cursor
 
-    def _start(self) -> Generator[T_co]:
+    def _start(self) -> Generator[T]:
         rows = self._rows()
         return rows.convert(rows.stored.items())
 
 
-class _GeneratorView(_View[T_co]):
+class _GeneratorView[T](_View[T]):
     """A view that passes ``isinstance(view, GeneratorType)``, so that serializers encode it as a list.
 
     FastAPI recognizes only generators and the built-in collections, and calls ``dict()`` on any other iterable. That
@@ -153,7 +155,7 @@ class Keys(_GeneratorView[str], KeysView[str]):
         return self._rows().has(key, key)
 
 
-class Items(_View[tuple[str, T_co]], ItemsView[str, T_co], Generic[T_co]):
+class Items[T](_View[tuple[str, T]], ItemsView[str, T]):
     """A view of the key-value pairs in a range, in key order."""
 
     __slots__ = ()
@@ -162,7 +164,7 @@ class Items(_View[tuple[str, T_co]], ItemsView[str, T_co], Generic[T_co]):
         return isinstance(item, tuple) and len(item) == 2 and self._rows().has(item[0], item)
 
 
-class Values(_GeneratorView[T_co], ValuesView[T_co], Generic[T_co]):
+class Values[T](_GeneratorView[T], ValuesView[T]):
     """A view of the values or entries in a range, in key order."""
 
     __slots__ = ()

@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from typing import Any, TypeAlias
+from typing import Any
 
 import replikv
 from replikv import aio, blocking
@@ -14,7 +14,7 @@ from replikv.live_settings.objects import clone, update_in_place
 
 __all__ = ["isolated"]
 
-AnyCluster: TypeAlias = replikv.Cluster | aio.Cluster | blocking.Cluster
+AnyCluster = replikv.Cluster | aio.Cluster | blocking.Cluster
 
 
 class isolated:  # noqa: N801  # used like a function, as contextlib.suppress is

@@ -1,7 +1,7 @@
 """Temporarily changes the fields of a settings object in a test."""
 
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 from replikv.cluster.cluster import Cluster
 from replikv.cluster.instances import instances
@@ -11,10 +11,8 @@ from replikv.live_settings.bindings import Bindings
 
 __all__ = ["override"]
 
-T = TypeVar("T")
 
-
-class override(Generic[T]):  # noqa: N801  # used like a function, as contextlib.suppress is
+class override[T]:  # noqa: N801  # used like a function, as contextlib.suppress is
     """A context manager that gives fields of a settings object other values, and yields the object.
 
     ::

@@ -28,7 +28,7 @@ import ssl
 import struct
 import sys
 from collections.abc import Mapping, Sequence
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
 import trio
 
@@ -55,7 +55,7 @@ CONNECTIONS_MAX: Final = 256
 """The maximum number of concurrent connections. Beyond that, the proxy resets the oldest one. Without a limit,
 connections would pile up during a fault, because the fault prevents the proxy from noticing that they were closed."""
 
-Welcome: TypeAlias = Literal["serve", "hold", "refuse"]
+type Welcome = Literal["serve", "hold", "refuse"]
 
 _RESET: Final = struct.pack("HH" if sys.platform == "win32" else "ii", 1, 0)
 """SO_LINGER with a zero timeout, which makes close() send RST and discard unsent data."""

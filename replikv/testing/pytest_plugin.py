@@ -9,7 +9,7 @@ import inspect
 import os
 from collections.abc import AsyncIterator, Generator, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import pytest
 
@@ -18,8 +18,6 @@ from replikv.project.sandbox import open_sandbox
 if TYPE_CHECKING:
     from replikv.testing.peers import Peers
     from replikv.testing.thread_peers import AsyncioPeers, ThreadPeers
-
-    PeersT = TypeVar("PeersT", Peers, ThreadPeers)
 
 OPTION: Final = "--replikv-seed"
 VARIABLE: Final = "REPLIKV_SEED"
@@ -123,7 +121,7 @@ def _replikv_thread_peers(request: pytest.FixtureRequest) -> Iterator[ThreadPeer
         yield peers.aio if inspect.iscoroutinefunction(request.function) else peers
 
 
-def _make_peers(request: pytest.FixtureRequest, kind: type[PeersT]) -> PeersT:
+def _make_peers[PeersT: (Peers, ThreadPeers)](request: pytest.FixtureRequest, kind: type[PeersT]) -> PeersT:
     """Create the peers from the arguments of the test's marker. Their seed is shown if the test fails."""
     marker = request.node.get_closest_marker("replikv_cluster")
     positional, named = ((), {}) if marker is None else (marker.args, dict(marker.kwargs))

@@ -17,7 +17,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import partial
 from random import Random
 from types import TracebackType
-from typing import Final, Generic, Self, TypeVar
+from typing import Final, Self
 
 import replikv
 from replikv import Settings, StateMachine, aio, blocking
@@ -32,11 +32,8 @@ QUICK: Final = Settings(heartbeat_interval_s=0.05, election_timeout_s=0.5)
 """Settings with short timeouts, because these tests wait for elections in real time. The timeouts are still long enough
 for a busy host."""
 
-ClusterT = TypeVar("ClusterT")
-ContextT = TypeVar("ContextT")
 
-
-class _WrappedPeers(Mapping[str, ClusterT], Generic[ClusterT, ContextT]):
+class _WrappedPeers[ClusterT, ContextT](Mapping[str, ClusterT]):
     """The peers, keyed by node id.
 
     Each fault is a context manager that takes the same arguments as in :class:`~replikv.testing.peers.Peers`.

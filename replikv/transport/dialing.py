@@ -2,7 +2,7 @@
 
 import socket
 import weakref
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import trio
 
@@ -14,7 +14,7 @@ __all__ = ["Dialer"]
 HAPPY_EYEBALLS_DELAY_S: Final = 0.25
 """How long to wait for one of a host's addresses before also trying the next (RFC 8305, section 5)."""
 
-Resolved: TypeAlias = tuple[Any, Any, int, str, Any]
+type Resolved = tuple[Any, Any, int, str, Any]
 """A getaddrinfo result: family, type, protocol, canonical name and socket address."""
 
 

@@ -20,7 +20,7 @@ No other module sees data from a peer that has not been admitted. See ``docs/for
 import abc
 import io
 from collections.abc import Callable
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 import cbor2
 
@@ -76,8 +76,6 @@ CBOR_DEPTH_MAX: Final = 8
 """The maximum CBOR nesting depth. This release needs only 2 levels. The higher limit leaves room for fields that later
 releases may add, which this release ignores."""
 
-T = TypeVar("T")
-
 
 # -- handshake frames --------------------------------------------------------------------------------------------------
 
@@ -132,7 +130,7 @@ def _decode(body: bytes) -> tuple[str, dict[str, Any]]:
     return _field(fields, "kind", str), fields
 
 
-def _field(fields: dict[str, Any], name: str, kind: type[T]) -> T:
+def _field[T](fields: dict[str, Any], name: str, kind: type[T]) -> T:
     value = fields.get(name)
     if type(value) is not kind:  # isinstance() would accept a bool as an int
         raise ProtocolError(f"the {name!r} field of a handshake frame is not of type {kind.__name__}")

@@ -8,7 +8,7 @@ import ssl
 import types
 import weakref
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, NamedTuple, Self, TypeAlias
+from typing import Final, NamedTuple, Self
 
 import trio
 
@@ -509,7 +509,7 @@ class _Inbound(NamedTuple):
     purpose: str
 
 
-Dial: TypeAlias = Callable[[str, str, str], Awaitable[Connection]]
+type Dial = Callable[[str, str, str], Awaitable[Connection]]
 
 
 class _TcpLink(Link):

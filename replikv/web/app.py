@@ -3,7 +3,7 @@
 import inspect
 import os
 from collections.abc import Awaitable, Callable, Collection
-from typing import Final, TypeAlias
+from typing import Final
 
 from starlette.concurrency import run_in_threadpool
 from starlette.datastructures import Headers
@@ -24,8 +24,8 @@ __all__ = ["LOGIN_EXPIRED", "status_page"]
 
 LOGIN_EXPIRED: Final = "You are not logged in. Reload the page to log in."
 
-Verdict: TypeAlias = Access | str | bool | Response | None
-Authorize: TypeAlias = Callable[[Request], Verdict | Awaitable[Verdict]]
+type Verdict = Access | str | bool | Response | None
+type Authorize = Callable[[Request], Verdict | Awaitable[Verdict]]
 
 
 def status_page(

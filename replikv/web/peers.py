@@ -4,7 +4,7 @@ import contextlib
 import os
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from replikv.cluster.cluster import Cluster
 from replikv.cluster.lowlevel import lifecycle_of, unwrapped
@@ -18,9 +18,9 @@ if TYPE_CHECKING:
 
 __all__ = ["Client", "Target", "call_with", "check_target", "connect"]
 
-Target: TypeAlias = "Cluster | aio.Cluster | blocking.Cluster | str | os.PathLike[str]"
+type Target = Cluster | aio.Cluster | blocking.Cluster | str | os.PathLike[str]
 
-Client: TypeAlias = ControlClient | LocalClient
+type Client = ControlClient | LocalClient
 
 
 def check_target(target: object) -> None:

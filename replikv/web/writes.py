@@ -1,6 +1,6 @@
 """The dashboard's POST endpoints. They block, so each request runs in a worker thread."""
 
-from typing import Any, TypeVar
+from typing import Any
 
 from starlette.responses import Response
 
@@ -13,7 +13,6 @@ from replikv.web.peers import Client, call_with
 
 __all__ = ["Body", "change_settings", "delete", "job", "put", "undo_settings"]
 
-T = TypeVar("T")
 
 JSON_TYPES: dict[type, str] = {
     str: "a string",
@@ -32,7 +31,7 @@ class Body:
         if type(self._members) is not dict:
             raise ConfigurationError("the request body must be a JSON object")
 
-    def take(self, name: str, kind: type[T], default: T | None = None) -> T:
+    def take[T](self, name: str, kind: type[T], default: T | None = None) -> T:
         """Remove and return a member, which is required unless it has a default."""
         value = self._members.pop(name, None)
         if value is None:

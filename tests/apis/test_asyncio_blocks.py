@@ -4,7 +4,7 @@ import asyncio
 import traceback
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import pytest
 from asyncio_runs import run, three_peers
@@ -17,7 +17,7 @@ from replikv.aio.recipes import Lock
 TTL_S: Final = 3.0
 """The holder of a plain lease notices within a third of it that the lease is gone."""
 
-Block: TypeAlias = Callable[[Cluster], AbstractAsyncContextManager[Any]]
+type Block = Callable[[Cluster], AbstractAsyncContextManager[Any]]
 
 BLOCKS: dict[str, Block] = {
     "lease": lambda cluster: cluster.store.lease(TTL_S),

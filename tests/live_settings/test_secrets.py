@@ -2,7 +2,7 @@
 
 import dataclasses
 import json
-from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, TypeAliasType, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple, NewType
 
 import pydantic
 import pytest
@@ -14,11 +14,10 @@ from replikv import Cluster, SchemaError
 from replikv.control.operations import Operations
 from replikv.masking import without_passwords
 
-T = TypeVar("T")
-Hidden = TypeAliasType("Hidden", Secret[T], type_params=(T,))
-Many = TypeAliasType("Many", list[T], type_params=(T,))
-Later = TypeAliasType("Later", "list[Login]")
-Tree = TypeAliasType("Tree", "dict[str, Tree] | int")
+type Hidden[T] = Secret[T]
+type Many[T] = list[T]
+type Later = "list[Login]"
+type Tree = "dict[str, Tree] | int"
 Token = NewType("Token", SecretStr)
 
 
@@ -31,7 +30,7 @@ class Login(BaseModel):
 
 
 @dataclasses.dataclass
-class Box(Generic[T]):
+class Box[T]:
     item: T
 
 

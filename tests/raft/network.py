@@ -9,7 +9,7 @@ A peer has the options in ``SHIPPED``. A test that needs one of them disabled pa
 import collections
 from collections.abc import Iterable, Iterator, Mapping
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from logs import all_entries, indexes
 
@@ -23,8 +23,6 @@ from replikv.raft.node import RawNode
 from replikv.raft.reads import ReadState
 from replikv.raft.roles import Role
 from replikv.raft.stable import MemoryStorage, Write
-
-M = TypeVar("M", bound=Message)
 
 SHIPPED: Mapping[str, Any] = {"pre_vote": True, "check_quorum": True, "piggyback_commit": True}
 """The options that every real peer enables. ``Config`` leaves them disabled by default, as etcd does."""
@@ -230,7 +228,7 @@ def accept(message: AppendEntries) -> AppendEntriesResponse:
     )
 
 
-def only(messages: Iterable[Message], kind: type[M]) -> list[M]:
+def only[M: Message](messages: Iterable[Message], kind: type[M]) -> list[M]:
     """The messages of one kind."""
     return [message for message in messages if isinstance(message, kind)]
 

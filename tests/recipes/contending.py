@@ -4,14 +4,12 @@ import contextlib
 import itertools
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import trio
 from support.clusters import peer_of
 
 from replikv import Cluster, LeaseExpiredError, Store
-
-T = TypeVar("T")
 
 TTL_S = 6.0
 """Six election timeouts, so that a change of leader alone costs nobody a lease."""

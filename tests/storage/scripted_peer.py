@@ -6,7 +6,7 @@ import contextlib
 import dataclasses
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from replikv.errors import StorageError
 from replikv.raft.entries import Entry, HardState, SnapshotMetadata
@@ -15,8 +15,6 @@ from replikv.raft.stable import Write
 from replikv.storage.base import Identity, StorageFullError
 from replikv.storage.disk import DiskStorage
 from replikv.testing.simulated_disk import SimulatedDisk
-
-T = TypeVar("T")
 
 DIRECTORY = Path("/data/a")
 IDENTITY = Identity("cluster", "a", "incarnation", "10.0.0.1:7001", "0.0.0.0:7001")
@@ -274,7 +272,7 @@ class Run:
             return
         raise AssertionError(f"after a failure, {self.disk.calls[calls:]} was done to the disk")
 
-    def _patiently(self, act: Callable[[], T]) -> T:
+    def _patiently[T](self, act: Callable[[], T]) -> T:
         for attempt in range(4):
             if attempt == 3:
                 self.disk.heal()

@@ -1,6 +1,7 @@
 """The names of all awaited public calls, for tests that must cover each of them."""
 
 import inspect
+from annotationlib import Format
 from collections.abc import Callable, Iterator
 from types import ModuleType
 from typing import Any
@@ -57,5 +58,5 @@ def awaits(function: Callable[..., Any]) -> bool:
     wrapped = inspect.unwrap(function)  # a decorator of an early trio hides what it is
     if inspect.iscoroutinefunction(wrapped) or inspect.isasyncgenfunction(wrapped):
         return True
-    told = str(inspect.signature(function).return_annotation)
+    told = str(inspect.signature(function, annotation_format=Format.STRING).return_annotation)
     return any(word in told for word in ("AsyncContextManager", "Awaitable", "Coroutine", "AsyncGenerator", "Watch["))

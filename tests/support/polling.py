@@ -7,11 +7,8 @@ the condition holds.
 import asyncio
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 import trio
-
-T = TypeVar("T")
 
 
 async def until(condition: Callable[[], object], within_s: float = 60.0) -> None:
@@ -28,7 +25,7 @@ async def aio_until(condition: Callable[[], object], within_s: float = 60.0) -> 
             await asyncio.sleep(0.005)
 
 
-def wait_until(
+def wait_until[T](
     condition: Callable[[], T], within_s: float = 120.0, *, retry_on: type[Exception] | tuple[type[Exception], ...] = ()
 ) -> T:
     """Block until the condition returns a true value, and return it. An exception in ``retry_on`` counts as false."""

@@ -8,6 +8,7 @@ import functools
 import inspect
 import re
 import typing
+from annotationlib import Format, get_annotations
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
@@ -47,7 +48,7 @@ def source_of(thing: object) -> Path:
 def returned(function: object) -> str:
     """Return the type of a function's result, as its caller sees it."""
     inner = inspect.unwrap(function)
-    annotation = inner.__annotations__["return"]
+    annotation = get_annotations(inner, format=Format.STRING)["return"]
     if inner is not function and (inspect.isasyncgenfunction(inner) or inspect.isgeneratorfunction(inner)):
         annotation = re.sub(r"^(Async)?(Iterator|Generator)", r"\1ContextManager", annotation)
     return re.sub(r"(contextlib\.)?Abstract(?=\w*ContextManager)", "", annotation)
@@ -55,7 +56,8 @@ def returned(function: object) -> str:
 
 def signature(name: str, function: object) -> str:
     """Return a function's name, required parameters and return type."""
-    parameters = [each for each in inspect.signature(function).parameters.values() if each.name not in {"self", "cls"}]
+    declared = inspect.signature(function, annotation_format=Format.STRING).parameters.values()
+    parameters = [each for each in declared if each.name not in {"self", "cls"}]
     prefixes = {inspect.Parameter.VAR_POSITIONAL: "*"}
     shown = [
         prefixes.get(each.kind, "") + each.name + "=" * (each.kind is each.KEYWORD_ONLY)

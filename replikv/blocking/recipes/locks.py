@@ -3,7 +3,7 @@
 """Locks and semaphores, for programs that use threads."""
 
 from contextlib import AbstractContextManager
-from typing import Any, TypeVar
+from typing import Any
 
 import replikv
 from replikv import recipes
@@ -14,10 +14,9 @@ from replikv.process.unentered import must_enter_untested
 from replikv.recipes import acquiring
 
 __all__ = ["Lock", "ReadWriteLock", "Semaphore"]
-WrappedT = TypeVar("WrappedT", bound=acquiring.Acquirable)
 
 
-class Acquirable(ContextManagerRecipe[WrappedT, Claim]):
+class Acquirable[WrappedT: acquiring.Acquirable](ContextManagerRecipe[WrappedT, Claim]):
     """The members that Lock and Semaphore share."""
 
     __slots__ = ()

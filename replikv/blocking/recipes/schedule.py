@@ -87,7 +87,7 @@ class Schedule(ScheduleBase):
         """
         return self._for_read().start()
 
-    def every(
+    def every[F: JobFunction](
         self,
         *,
         days: float | enum.Enum | Callable[[], float | enum.Enum] = 0,
@@ -100,7 +100,7 @@ class Schedule(ScheduleBase):
         timeout_s: float | None = None,
         retries: int = 0,
         grace_s: float | None = None,
-    ) -> Callable[[JobFunction], JobFunction]:
+    ) -> Callable[[F], F]:
         """Return a decorator that runs a function at a fixed interval.
 
         A job that is new to the cluster runs immediately. If a run starts more than a tenth of the interval late, the
@@ -152,7 +152,7 @@ class Schedule(ScheduleBase):
             grace_s=grace_s,
         )
 
-    def cron(
+    def cron[F: JobFunction](
         self,
         line: str | enum.Enum | Callable[[], str | enum.Enum],
         *,
@@ -163,7 +163,7 @@ class Schedule(ScheduleBase):
         timeout_s: float | None = None,
         retries: int = 0,
         grace_s: float | None = None,
-    ) -> Callable[[JobFunction], JobFunction]:
+    ) -> Callable[[F], F]:
         """Return a decorator that runs a function on a cron schedule. Requires the ``replikv[cron]`` extra.
 
         When daylight saving time starts or ends, a job with a fixed time of day runs exactly once: at the end of a
@@ -204,7 +204,7 @@ class Schedule(ScheduleBase):
             grace_s=grace_s,
         )
 
-    def forever(self, *, name: str | None = None) -> Callable[[JobFunction], JobFunction]:
+    def forever[F: JobFunction](self, *, name: str | None = None) -> Callable[[F], F]:
         """Return a decorator that keeps a function, such as a feed consumer, running in one process.
 
         If the function returns or raises an exception, or its process dies, it is started again. The delay starts at

@@ -7,7 +7,7 @@ import os
 import sys
 from collections.abc import Generator
 from pathlib import Path
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final, Literal
 
 import click
 from rich.progress import BarColumn, DownloadColumn, Progress
@@ -20,7 +20,7 @@ from replikv.storage.volumes import is_read_only, may_be_ephemeral
 
 __all__ = ["backup"]
 
-Side: TypeAlias = Literal["command", "peer"]
+type Side = Literal["command", "peer"]
 """The process that writes a file."""
 
 _PLACES: Final = {"command": "in this command's file system", "peer": "in the peer's file system"}

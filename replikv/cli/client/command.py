@@ -6,7 +6,7 @@ import re
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import click
 
@@ -44,7 +44,7 @@ class Exit(enum.IntEnum):
     CLOSED_PIPE = 141
 
 
-Handler: TypeAlias = Callable[..., Exit | int | None]
+type Handler = Callable[..., Exit | int | None]
 """A command's implementation, which takes the peer connection and the parsed options and returns the exit code."""
 
 comment_option = click.option(

@@ -8,7 +8,7 @@ import difflib
 import shlex
 import sys
 import time
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import click
 from rich.text import Text
@@ -21,7 +21,7 @@ from replikv.errors import ConfigurationError
 
 __all__ = ["jobs"]
 
-Job: TypeAlias = dict[str, Any]
+type Job = dict[str, Any]
 """A job as the control socket describes it."""
 
 _CONFIRMATIONS: Final = {"run": "was triggered", "pause": "is paused", "resume": "was resumed"}

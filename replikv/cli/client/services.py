@@ -1,7 +1,7 @@
 """The ``replikv services`` command, which lists, drains and resumes the endpoints of the service registry."""
 
 import sys
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import click
 from rich.text import Text
@@ -15,7 +15,7 @@ from replikv.errors import ConfigurationError
 
 __all__ = ["services"]
 
-Row: TypeAlias = dict[str, Any]
+type Row = dict[str, Any]
 """An address that is listed, drained or both, as ``--json`` prints it."""
 
 _ACTIONS: Final = ("drain", "resume")

@@ -5,7 +5,7 @@ import difflib
 import shlex
 import sys
 from collections.abc import Collection, Sequence
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import click
 
@@ -18,7 +18,7 @@ from replikv.errors import ConfigurationError, ReplikvError
 
 __all__ = ["settings"]
 
-_UndoOptions: TypeAlias = dict[str, bool]
+type _UndoOptions = dict[str, bool]
 """Holds ``keep_ttl`` only if it is set, because earlier releases reject the argument."""
 
 _ACTIONS: Final = ("history", "undo")

@@ -8,7 +8,7 @@ import json
 import sys
 import time
 from collections.abc import Sequence
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from rich.text import Text
 
@@ -17,10 +17,10 @@ from replikv.cli.client.times import format_duration, format_time
 
 __all__ = ["Record", "Row", "format_keys", "format_undo", "write_history", "write_settings"]
 
-Row: TypeAlias = dict[str, Any]
+type Row = dict[str, Any]
 """A setting as the control socket describes it."""
 
-Record: TypeAlias = dict[str, Any]
+type Record = dict[str, Any]
 """A change to a setting as the control socket describes it."""
 
 VALUE_CHARACTERS_MAX: Final = 200

@@ -3,7 +3,7 @@
 import dataclasses
 import re
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from replikv.errors import EncodingError
 from replikv.machine.commands import encode_key
@@ -31,10 +31,10 @@ SEPARATOR: Final = "/"
 DEPTH_MAX: Final = 1000
 """The maximum nesting depth, the same as libyaml's. A YAML mapping that contains itself hits this limit."""
 
-IsOneValue: TypeAlias = Callable[[str, Iterable[str]], bool]
+type IsOneValue = Callable[[str, Iterable[str]], bool]
 """Given a mapping's key and the names of its entries, returns whether it is the value of one setting."""
 
-StaysWhole: TypeAlias = Callable[[str, Iterable[str], bool], bool]
+type StaysWhole = Callable[[str, Iterable[str], bool], bool]
 """Given a mapping's key, the names of its entries and :func:`is_versioned`, returns whether flattening stops there."""
 
 

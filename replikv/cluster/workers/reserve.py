@@ -9,7 +9,7 @@ import os
 import shutil
 from collections.abc import Callable
 from pathlib import Path
-from typing import BinaryIO, Final, TypeVar
+from typing import BinaryIO, Final
 
 import trio
 
@@ -21,7 +21,6 @@ from replikv.storage.ownership import open_file
 
 __all__ = ["acquire_with_reserve"]
 
-T = TypeVar("T")
 
 STEP_BYTES: Final = 512 * 1024
 """The free space that starting workers need. XFS demands a few hundred KiB to create a file, but uses little of it."""
@@ -31,7 +30,7 @@ RESERVE_BYTES: Final = 4 * STEP_BYTES
 RETRY_S: Final = 0.5
 
 
-async def acquire_with_reserve(
+async def acquire_with_reserve[T](
     data_dir: Path, held: contextlib.ExitStack, acquire: Callable[[contextlib.ExitStack], T], *, wait: bool
 ) -> T:
     """Call ``acquire``, which locks a worker slot, in a thread. Its cleanup ends up in ``held``.
@@ -59,7 +58,7 @@ async def acquire_with_reserve(
         await trio.sleep(RETRY_S)
 
 
-def _acquire(reserve: Path, acquire: Callable[[], T]) -> T:
+def _acquire[T](reserve: Path, acquire: Callable[[], T]) -> T:
     has_released = False
     with contextlib.suppress(OSError):
         has_released = shutil.disk_usage(reserve.parent).free < STEP_BYTES and _release(reserve)

@@ -27,7 +27,6 @@ A peer rejoins as a learner with a new incarnation. It deletes its data only aft
 """
 
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from replikv.errors import RemovedError, ReplikvError, UpgradeRequiredError, WrongClusterError
 from replikv.peer.membership.attributes import EMPTY, NAME
@@ -111,7 +110,7 @@ class Rejoin:
     """Whether the peer's disk was rolled back. If so, that data is never used for consensus, even after a restart."""
 
 
-Decision: TypeAlias = Rejoin | ReplikvError | None
+type Decision = Rejoin | ReplikvError | None
 """What a peer does next: rejoin the cluster (``Rejoin``), stop with the given error, or stay (None)."""
 
 

@@ -12,7 +12,7 @@ changing the voters, the leader therefore appends a probe and counts only the vo
 
 import dataclasses
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -71,7 +71,6 @@ from replikv.transport.tls import HOST_CERTIFICATE
 
 __all__ = ["MembershipChanges"]
 
-T = TypeVar("T", JoinRequest, ChangeRequest)
 _Changes = tuple[MemberChange, ...]
 _Plan = tuple[_Changes, Membership]
 """The changes to propose, and the membership that results from them."""
@@ -239,7 +238,7 @@ class MembershipChanges:
             if self._urgent.is_set():
                 self._urgent = trio.Event()
 
-    async def _run_exclusively(
+    async def _run_exclusively[T: (JoinRequest, ChangeRequest)](
         self, handler: Callable[[T, float], Awaitable[Answer]], request: T, deadline: float
     ) -> Answer:
         is_join = isinstance(request, JoinRequest)

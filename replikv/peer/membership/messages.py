@@ -10,7 +10,7 @@ import enum
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 from replikv.peer.network.protocol import MalformedFrameError
 from replikv.raft.membership import ChangeKind, MemberChange
@@ -114,8 +114,8 @@ class Denied:
     reason: str
 
 
-Request: TypeAlias = ChangeRequest | JoinRequest | CompareRequest
-Answer: TypeAlias = Accepted | Denied
+type Request = ChangeRequest | JoinRequest | CompareRequest
+type Answer = Accepted | Denied
 
 _REQUESTS: Final[dict[str, type[Request]]] = {
     "change": ChangeRequest,
@@ -213,10 +213,7 @@ def _check_sizes(request: JoinRequest) -> JoinRequest:
     return request
 
 
-T = TypeVar("T")
-
-
-def _checked(content: T, **types: type) -> T:
+def _checked[T](content: T, **types: type) -> T:
     """Return ``content``, or raise TypeError if a field has the wrong type or an attribute is not a string."""
     for name, expected in types.items():
         if type(getattr(content, name)) is not expected:

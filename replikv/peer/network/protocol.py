@@ -9,7 +9,7 @@ import enum
 import json
 import struct
 from collections.abc import Callable, Mapping
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from replikv.errors import InternalError
 from replikv.machine.digests import DIGEST_BYTES, StateDigest
@@ -171,7 +171,7 @@ class SnapshotHeader(NamedTuple):
     snapshot: SnapshotMetadata
 
 
-Content: TypeAlias = (
+type Content = (
     Message
     | Forwarded
     | Refusal

@@ -14,7 +14,7 @@ import math
 import uuid
 from collections.abc import Awaitable, Callable, Iterator
 from datetime import UTC, datetime
-from typing import ClassVar, Final, NamedTuple, TypeVar
+from typing import ClassVar, Final, NamedTuple
 
 import trio
 
@@ -36,7 +36,6 @@ from replikv.storage.locations import BackupLocation
 
 __all__ = ["ContinuousBackup", "RestoredBackup"]
 
-T = TypeVar("T")
 
 CHECK_S: Final = 60.0
 """How often an idle leader checks that its backup still exists. This is also the extra delay before a learner writes a
@@ -335,7 +334,7 @@ class ContinuousBackup:
             )
         return reader.backup.created, state
 
-    async def _call(self, call: Callable[..., T], *args: object) -> T:
+    async def _call[T](self, call: Callable[..., T], *args: object) -> T:
         """Run a blocking call on the location in a thread. If it hangs, raise StorageError without delaying others."""
         limit_s = self._settings.request_timeout_s + self._interval_s() - self._settings.backup_interval_s
         with trio.move_on_after(limit_s):

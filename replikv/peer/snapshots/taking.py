@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable, Iterator
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -15,8 +15,6 @@ from replikv.raft.entries import SnapshotMetadata, total_size
 from replikv.raft.stable import MemoryStorage
 from replikv.settings import Settings
 from replikv.storage.base import SnapshotWriter, Storage, StorageFullError
-
-T = TypeVar("T")
 
 __all__ = [
     "SnapshotTaker",
@@ -147,7 +145,7 @@ class SnapshotTaker:
         return written
 
 
-async def call_storage(storage: Storage, call: Callable[..., T], *args: object) -> T:
+async def call_storage[T](storage: Storage, call: Callable[..., T], *args: object) -> T:
     """Call a storage function, in a thread if it may block. Cancellation waits for the call to finish."""
     return await run_in_thread(call, *args) if storage.blocking else call(*args)
 

@@ -8,7 +8,7 @@ import math
 import os
 import uuid
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import trio
 
@@ -23,7 +23,7 @@ from replikv.store.lowlevel.leases import holder_of, start_cleanup_timeout
 
 __all__ = ["Attempt", "Awaiter", "describe_error"]
 
-Awaiter: TypeAlias = Callable[[Callable[[], Awaitable[None]], Callable[[asyncio.Task[Any]], None]], Awaitable[None]]
+type Awaiter = Callable[[Callable[[], Awaitable[None]], Callable[[asyncio.Task[Any]], None]], Awaitable[None]]
 """A function that runs an async function in the application's event loop on behalf of a trio task.
 
 On asyncio, it uses its second argument to cancel that function's task.

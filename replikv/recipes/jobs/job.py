@@ -7,7 +7,7 @@ import zlib
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import ClassVar, Final, Literal, TypeAlias
+from typing import ClassVar, Final, Literal
 
 from replikv.jobs.state import FOREVER, NEVER, JobKeys, JobState, backoff_s
 from replikv.recipes.jobs.origins import Origin
@@ -16,8 +16,8 @@ from replikv.recipes.runs import Run
 
 __all__ = ["CutOff", "Job", "Missed"]
 
-Missed: TypeAlias = Literal["once", "all", "skip"]
-CutOff: TypeAlias = Literal["skip", "repeat"]
+type Missed = Literal["once", "all", "skip"]
+type CutOff = Literal["skip", "repeat"]
 
 LATE_S: Final = 60.0
 """How late a run may start before ``missed="skip"`` drops it. Long enough to cover a failover or a restart."""

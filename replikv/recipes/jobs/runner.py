@@ -6,7 +6,7 @@ import math
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final
 
 import trio
 
@@ -43,7 +43,7 @@ DEPLOY_S: Final = 600.0
 STUCK_RUNS: Final = 3
 """After how many failed or brief runs in a row in another process this one stops yielding a permanent task to it."""
 
-Step: TypeAlias = Callable[[Callable[[], None]], Awaitable[None]]
+type Step = Callable[[Callable[[], None]], Awaitable[None]]
 """A job's next action. It calls its argument once it has claimed a run, because the rest may take any time."""
 
 

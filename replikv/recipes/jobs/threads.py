@@ -6,7 +6,7 @@ import contextvars
 import sys
 import threading
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import trio
 
@@ -16,13 +16,12 @@ from replikv.process.servers.uwsgi import stop_signals_unblocked
 
 __all__ = ["call_in_new_thread", "drop_broken_connections"]
 
-T = TypeVar("T")
 
 DJANGO_TIMEOUT_S: Final = 1.0
 """How long to wait for the thread in which Django runs the queries of all async code."""
 
 
-def call_in_new_thread(name: str, function: Callable[[], T]) -> Result[T]:
+def call_in_new_thread[T](name: str, function: Callable[[], T]) -> Result[T]:
     """Call a function in a new thread, and block until that thread has exited.
 
     Call this in a worker thread of trio or asyncio. The new thread inherits that worker's context variables, and its

@@ -6,7 +6,7 @@ import inspect
 import math
 import zoneinfo
 from collections.abc import Callable
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from replikv import ConfigurationError
 from replikv.jobs.state import NEVER
@@ -143,7 +143,7 @@ class Never:
         return NEVER
 
 
-Trigger: TypeAlias = Every | Cron | Never
+type Trigger = Every | Cron | Never
 
 
 def declare_trigger(kind: Callable[..., Trigger], **arguments: Any) -> Trigger | Callable[[], Trigger]:

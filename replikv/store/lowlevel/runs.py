@@ -2,14 +2,11 @@
 
 import contextlib
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 from replikv.peer.replicator import Replicator
 from replikv.settings import Settings
 from replikv.store.link import Link
 from replikv.store.store import Store
-
-T = TypeVar("T")
 
 
 def linked_store(link: Link) -> Store:
@@ -22,7 +19,7 @@ def pinned(store: Store, *, unscoped: bool = False) -> Store:
     return Store._linked(store._pinned()._link) if unscoped else store._pinned()
 
 
-def run_local(store: Store, create: Callable[[Store], T]) -> Callable[[], T]:
+def run_local[T](store: Store, create: Callable[[Store], T]) -> Callable[[], T]:
     """Return a function that returns one object per run, which ``create`` makes from a pinned store.
 
     The run keeps the object for as long as the function is alive, so the object must not refer to the function.

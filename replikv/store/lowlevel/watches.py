@@ -1,6 +1,6 @@
 """Operates watches, subscriptions and typed maps on behalf of an application that runs in another thread."""
 
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -10,20 +10,18 @@ from replikv.store.typed.typed import StoreCall, TypedChange, TypedStore, TypedW
 from replikv.store.watches.hub import WatchHub
 from replikv.store.watches.watch import Watch
 
-T = TypeVar("T")
-
 
 def close_watch(watch: Watch[Any]) -> None:
     """Close a watch without checking the caller, who must be in the peer's event loop. Idempotent."""
     watch._close()
 
 
-def narrowed(watch: TypedWatch[T], change: Change) -> TypedChange[T]:
+def narrowed[T](watch: TypedWatch[T], change: Change) -> TypedChange[T]:
     """Convert a change's values to the watch's class, or raise SchemaError. Thread-safe."""
     return watch._narrow(change)
 
 
-def calling_through(typed: TypedStore[T], call: StoreCall) -> TypedStore[T]:
+def calling_through[T](typed: TypedStore[T], call: StoreCall) -> TypedStore[T]:
     """Return a view whose methods run in the application's own thread, and reach the peer through ``call``.
 
     Converting a value runs the application's validators, which may be slow or need their caller's context. A method

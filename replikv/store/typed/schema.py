@@ -15,7 +15,7 @@ import types
 import typing
 import uuid
 from collections.abc import Callable, Mapping
-from typing import Any, Final, Generic, TypeAlias, TypeVar
+from typing import Any, Final
 
 from replikv.errors import ConfigurationError, SchemaError, ValueTooLargeError
 from replikv.introspection.annotations import resolved
@@ -49,9 +49,8 @@ from replikv.store.typed.shapes import (
 
 __all__ = ["VERSION_ENTRY", "Schema", "Upgrade"]
 
-T = TypeVar("T")
 
-Upgrade: TypeAlias = Callable[[dict[str, Any]], dict[str, Any]]
+type Upgrade = Callable[[dict[str, Any]], dict[str, Any]]
 """A function that converts the fields of one schema version to those of the next, as plain data."""
 
 VERSION_ENTRY: Final = "schema-version"
@@ -69,7 +68,7 @@ _STORABLE: Final = (
 )
 
 
-class Schema(Generic[T]):
+class Schema[T]:
     """Describes how a typed map stores instances of its class, at one schema version."""
 
     def __init__(

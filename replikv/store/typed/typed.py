@@ -6,7 +6,7 @@ import operator
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Protocol, overload
 
 from replikv.errors import ConfigurationError, SchemaError
 from replikv.machine.record import Record, value_of
@@ -31,24 +31,20 @@ if TYPE_CHECKING:
 
 __all__ = ["TypedChange", "TypedEntry", "TypedStore", "TypedWatch"]
 
-T = TypeVar("T")
-D = TypeVar("D")
-P = ParamSpec("P")
-Typed = TypeVar("Typed")
 
 _MISSING: Final = object()
 """Sentinel default for untyped reads, used to detect a missing key."""
 
 
 @dataclass(frozen=True, slots=True)
-class TypedEntry(Entry, Generic[T]):
+class TypedEntry[T](Entry):
     """An :class:`Entry` whose value is an instance of the typed store's class."""
 
     value: T
 
 
 @dataclass(frozen=True, slots=True)
-class TypedChange(Change, Generic[T]):
+class TypedChange[T](Change):
     """A :class:`Change` whose values are instances of the typed store's class.
 
     ``previous`` is also None if the previous value did not match the schema. That error was already reported for the
@@ -64,10 +60,12 @@ class TypedChange(Change, Generic[T]):
 class StoreCall(Protocol):
     """Calls an async method of the untyped store in the peer's event loop."""
 
-    def __call__(self, method: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> Awaitable[T]: ...
+    def __call__[**P, T](
+        self, method: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Awaitable[T]: ...
 
 
-class TypedStore(LocalReads, Generic[T]):
+class TypedStore[T](LocalReads):
     """A view of the keys under a prefix, in which all values have the same class. Created by :meth:`Store.typed`.
 
     It behaves like a :class:`Store` with keys relative to the prefix. Any operation that takes or returns a value
@@ -212,7 +210,7 @@ class TypedStore(LocalReads, Generic[T]):
         scan = self._scan(prefix, start, stop, reverse, limit, revision)
         return Values(self._rows(scan, lambda key, record: self._typed_entry(entry_of(key, record)), on_error))
 
-    def _rows(
+    def _rows[Typed](
         self, scan: Scan, decode: Callable[[str, Record], Typed], on_error: Callable[[SchemaError], object] | None
     ) -> Rows[Typed]:
         """Return the contents of a view that decodes each record, and passes invalid ones to ``on_error``."""
@@ -249,7 +247,7 @@ class TypedStore(LocalReads, Generic[T]):
     @overload
     async def pop(self, key: str) -> T: ...
     @overload
-    async def pop(self, key: str, default: D) -> T | D: ...
+    async def pop[D](self, key: str, default: D) -> T | D: ...
     async def pop(self, key: str, default: Any = RAISE) -> Any:
         """Delete a key and return its value. If the key is missing, return ``default`` if given, or raise KeyError.
 
@@ -345,7 +343,7 @@ class TypedStore(LocalReads, Generic[T]):
     @overload
     async def get(self, key: str, default: None = None, *, revision: int | None = None) -> T | None: ...
     @overload
-    async def get(self, key: str, default: D, *, revision: int | None = None) -> T | D: ...
+    async def get[D](self, key: str, default: D, *, revision: int | None = None) -> T | D: ...
     @repeatable
     async def get(self, key: str, default: Any = None, *, revision: int | None = None) -> Any:
         """Return a key's value, or ``default`` if the key is missing. The read is linearizable; see :meth:`Store.get`.
@@ -462,7 +460,7 @@ class TypedStore(LocalReads, Generic[T]):
         )
 
 
-class TypedWatch(Watch[TypedChange[T]], Generic[T]):
+class TypedWatch[T](Watch[TypedChange[T]]):
     """An async iterator of typed changes, as yielded by :meth:`TypedStore.watch`. See :class:`Watch`."""
 
     def __init__(
@@ -493,7 +491,7 @@ class TypedWatch(Watch[TypedChange[T]], Generic[T]):
                 self._on_error(exc)
 
 
-def _decoded(
+def _decoded[Typed](
     scope_length: int,
     decode: Callable[[str, Record], Typed],
     on_error: Callable[[SchemaError], object] | None,
@@ -519,6 +517,6 @@ def _check_on_error(on_error: object) -> None:
         )
 
 
-def _with_value(entry: Entry, value: T) -> TypedEntry[T]:
+def _with_value[T](entry: Entry, value: T) -> TypedEntry[T]:
     """Return a typed copy of the entry with the given value."""
     return TypedEntry(entry.key, value, entry.create_revision, entry.mod_revision, entry.version, entry.lease)

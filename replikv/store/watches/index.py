@@ -11,7 +11,7 @@ needs only split and merge operations. A search takes O(log n), plus at worst O(
 import random
 from collections import Counter
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Generic, TypeAlias, TypeVar
+from typing import TYPE_CHECKING
 
 from replikv.machine.reserved_keys import RESERVED_END, RESERVED_PREFIX
 from replikv.store.watches.selection import Selection
@@ -130,13 +130,11 @@ class WatchIndex:
             self._lengths = sorted(counts)
 
 
-T = TypeVar("T")
-
-End: TypeAlias = tuple[bool, str]
+type End = tuple[bool, str]
 """An interval's upper bound as (is unbounded, stop), so that an unbounded interval sorts last."""
 
 
-class _Node(Generic[T]):
+class _Node[T]:
     __slots__ = ("end", "highest", "item", "left", "priority", "right", "start")
 
     def __init__(self, start: str, end: End, item: T, priority: float) -> None:
@@ -151,7 +149,7 @@ class _Node(Generic[T]):
         self.highest = end
 
 
-class Intervals(Generic[T]):
+class Intervals[T]:
     """An interval tree that maps half-open intervals [start, stop) to items. ``stop=None`` means no upper bound."""
 
     def __init__(self) -> None:
@@ -189,13 +187,13 @@ def _end(stop: str | None) -> End:
     return (True, "") if stop is None else (False, stop)
 
 
-def _update_highest(node: _Node[T]) -> _Node[T]:
+def _update_highest[T](node: _Node[T]) -> _Node[T]:
     """Recompute ``highest`` after the node's children have changed, and return the node."""
     node.highest = max([node.end, *(child.highest for child in (node.left, node.right) if child is not None)])
     return node
 
 
-def _split(node: _Node[T] | None, interval: tuple[str, End]) -> tuple[_Node[T] | None, _Node[T] | None]:
+def _split[T](node: _Node[T] | None, interval: tuple[str, End]) -> tuple[_Node[T] | None, _Node[T] | None]:
     """Split a treap in two: the nodes that sort before ``interval``, and the rest."""
     if node is None:
         return None, None
@@ -206,7 +204,7 @@ def _split(node: _Node[T] | None, interval: tuple[str, End]) -> tuple[_Node[T] |
     return before, _update_highest(node)
 
 
-def _merge(left: _Node[T] | None, right: _Node[T] | None) -> _Node[T] | None:
+def _merge[T](left: _Node[T] | None, right: _Node[T] | None) -> _Node[T] | None:
     """Merge two treaps, where every node in ``left`` sorts before every node in ``right``."""
     if left is None or right is None:
         return left or right
@@ -217,7 +215,7 @@ def _merge(left: _Node[T] | None, right: _Node[T] | None) -> _Node[T] | None:
     return _update_highest(right)
 
 
-def _without(node: _Node[T] | None, interval: tuple[str, End]) -> _Node[T] | None:
+def _without[T](node: _Node[T] | None, interval: tuple[str, End]) -> _Node[T] | None:
     if node is None:
         raise KeyError(interval)
     current = (node.start, node.end)

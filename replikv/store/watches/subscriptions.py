@@ -13,7 +13,7 @@ import os
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import trio
 
@@ -40,7 +40,7 @@ BATCH_MAX: Final = 128
 HUNG_S: Final = 30.0
 """How long a call runs before ``doctor()`` names it. Most clients that have a timeout give up by then."""
 
-WhenNeeded: TypeAlias = Callable[[Callable[[], None]], None]
+type WhenNeeded = Callable[[Callable[[], None]], None]
 """Registers a function that the caller of :attr:`Relay.each` calls once it has more to do."""
 
 

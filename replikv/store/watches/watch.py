@@ -16,7 +16,7 @@ import itertools
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Final, Self
 
 import trio
 
@@ -35,13 +35,7 @@ from replikv.store.watches.gaps import Baseline
 from replikv.store.watches.selection import Selection, kind_of
 
 if TYPE_CHECKING:
-    import typing_extensions
-
     from replikv.store.watches.hub import WatchHub
-
-    C_co = typing_extensions.TypeVar("C_co", bound=Change, covariant=True, default=Change)
-else:
-    C_co = TypeVar("C_co", covariant=True)
 
 __all__ = ["Watch", "WatchOptions", "closed_error"]
 
@@ -83,7 +77,7 @@ class LaggedPastHistoryError(LaggedError, CompactedError):
     """A watch fell behind, and the history no longer has its changes. ``revision`` is that of a LaggedError."""
 
 
-class Watch(ProcessLocal, Generic[C_co]):
+class Watch[C: Change = Change](ProcessLocal):
     """An async iterator of changes, used as ``async with store.watch(...) as changes``.
 
     Iteration only stops with an error: LaggedError, CompactedError, ClusterClosedError, or ClosedResourceError
@@ -206,7 +200,7 @@ class Watch(ProcessLocal, Generic[C_co]):
         return self
 
     @trio.lowlevel.enable_ki_protection
-    async def __anext__(self) -> C_co:
+    async def __anext__(self) -> C:
         self._check_thread()
         if self._ready:
             await self._yield_control()
@@ -231,7 +225,7 @@ class Watch(ProcessLocal, Generic[C_co]):
         return self._convert(*self._ready.popleft())  # type: ignore[return-value]
 
     @trio.lowlevel.enable_ki_protection
-    def take_nowait(self) -> C_co:
+    def take_nowait(self) -> C:
         """Return the next buffered change, or raise WouldBlock if the buffer is empty.
 
         Use this to batch changes while iterating. It is not a checkpoint, and only iteration refills the buffer from

@@ -15,7 +15,7 @@ import collections
 import json
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 from replikv.testing.chaos.clients import COUNTERS
 from replikv.testing.chaos.holders import FENCED, LEASED
@@ -25,7 +25,7 @@ from replikv.testing.watch_validation import ChangeHistory, HistoryChange, read_
 
 __all__ = ["Verdicts", "judge", "judge_counters", "judge_effects", "judge_holds"]
 
-Verdicts: TypeAlias = dict[str, list[str]]
+type Verdicts = dict[str, list[str]]
 """Maps each check's name to its findings, which are empty if the check passed."""
 
 _FINDINGS_MAX: int = 5

@@ -9,7 +9,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final, Literal
 
 import trio
 
@@ -67,7 +67,7 @@ TTL_S: Final = 3.0
 EXIT_TIMEOUT_S: Final = 30.0
 """The timeout for a graceful shutdown, which normally takes a second but can take 30 s on an overloaded host."""
 
-State: TypeAlias = Literal["absent", "joining", "running", "stopped", "down"]
+type State = Literal["absent", "joining", "running", "stopped", "down"]
 
 
 class CommandError(Exception):

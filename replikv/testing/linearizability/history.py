@@ -6,15 +6,15 @@ import math
 import os
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any, Final, Literal, TextIO, TypeAlias, get_args
+from typing import Any, Final, Literal, TextIO, get_args
 
 from replikv.store.entry import ABSENT
 
 __all__ = ["Operation", "Status", "read_history", "write_history"]
 
-Status: TypeAlias = Literal["ok", "fail", "unknown"]
+type Status = Literal["ok", "fail", "unknown"]
 
-_STATUSES: Final = frozenset(get_args(Status))
+_STATUSES: Final = frozenset(get_args(Status.__value__))
 _ABSENT_MARK: Final = "$absent"
 """``{"$absent": true}`` represents a missing value. MongoDB's extended JSON encodes non-JSON values the same way."""
 _ANSWERED: Final = frozenset({"get", "delete", "cas", "increment", "pop", "setdefault", "txn"})

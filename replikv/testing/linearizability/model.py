@@ -8,7 +8,7 @@ other operations, write a model that translates them into it.
 
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, Literal, NamedTuple, TypeAlias
+from typing import Any, Final, Literal, NamedTuple
 
 from replikv.store.entry import ABSENT
 from replikv.testing.linearizability.forms import strict_form
@@ -16,7 +16,7 @@ from replikv.testing.linearizability.history import Operation
 
 __all__ = ["Condition", "Model", "Relation", "Step", "register_map"]
 
-Relation: TypeAlias = Literal["is", "==", "!="]
+type Relation = Literal["is", "==", "!="]
 """``is`` requires the same JSON value and type (true is not 1). ``==`` and ``!=`` use Python equality, as
 ``compare_and_set`` does (True == 1 == 1.0). ABSENT equals only itself."""
 
@@ -43,7 +43,7 @@ class Step:
     Allowed only for operations with an unknown outcome, and only in a step without other conditions or writes."""
 
 
-Model: TypeAlias = Callable[[Operation], Sequence[Step]]
+type Model = Callable[[Operation], Sequence[Step]]
 """A function that returns the possible effects of an operation whose status is "ok" or "unknown".
 
 An "ok" operation has exactly one of these effects; an empty result means that its response does not depend on the map.

@@ -14,7 +14,7 @@ import dataclasses
 import math
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Mapping, Sequence
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from replikv.store.entry import ABSENT
 from replikv.testing.linearizability.forms import loose_form, strict_form
@@ -23,7 +23,7 @@ from replikv.testing.linearizability.model import Condition, Model, Step
 
 __all__ = ["Constraint", "Move", "Partition", "State", "split"]
 
-State: TypeAlias = tuple[int, ...]
+type State = tuple[int, ...]
 """The map's contents during the search: for each key of the partition, the small integer that stands for its value."""
 
 _ABSENT: Final = 0

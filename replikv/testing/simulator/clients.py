@@ -1,7 +1,7 @@
 """Simulated clients, which record their operations for the linearizability check."""
 
 import math
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import trio
 
@@ -30,7 +30,7 @@ _OUTCOME_QUERIES_MAX: Final = 3
 """The maximum number of times a client queries the outcome of one operation."""
 _OVERDUE_TICKS_MAX: Final = 3
 """The number of ticks by which a response may be late, since a process that was paused needs time to catch up."""
-Answer: TypeAlias = tuple[Any, int | None]
+type Answer = tuple[Any, int | None]
 """An operation's result and revision."""
 
 

@@ -4,7 +4,7 @@ import functools
 import hashlib
 import itertools
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Concatenate, ParamSpec
+from typing import Any, Concatenate
 
 from replikv.machine.replica import Replica
 from replikv.peer.applier import Applier
@@ -20,10 +20,8 @@ from replikv.testing.simulator.world import InvariantViolationError, violated
 
 __all__ = ["ObservedApplier", "ObservedSnapshotTaker", "Observer"]
 
-P = ParamSpec("P")
 
-
-def _check(method: Callable[Concatenate[Observer, P], None]) -> Callable[Concatenate[Observer, P], None]:
+def _check[**P](method: Callable[Concatenate[Observer, P], None]) -> Callable[Concatenate[Observer, P], None]:
     """Decorate a check so that it is skipped in a killed process.
 
     If the check raises, the exception fails the simulation directly, so that the peer's code cannot catch it.

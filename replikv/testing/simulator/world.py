@@ -5,7 +5,7 @@ import heapq
 import math
 from collections.abc import Callable, Generator
 from random import Random
-from typing import Any, Final, NoReturn, TypeAlias
+from typing import Any, Final, NoReturn
 
 from replikv.testing.simulator.options import Options
 
@@ -16,7 +16,7 @@ EPOCH: Final = 1_700_000_000
 SKEW_S: Final = 0.2
 """The maximum error of a host's wall clock."""
 
-Script: TypeAlias = Generator[float]
+type Script = Generator[float]
 """A generator that performs a sequence of steps, and yields the number of seconds to wait between them."""
 
 

@@ -5,7 +5,7 @@
 import contextlib
 import functools
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import trio
 
@@ -16,8 +16,6 @@ __all__ = ["RecordingReceiver", "RunningTransport", "TransportFixture", "echo", 
 
 DEADLINE_S: Final = 60.0
 """The timeout for each test. Tests normally take milliseconds, so this only catches hangs."""
-
-S = TypeVar("S", bound="TransportFixture")
 
 
 class RecordingReceiver:
@@ -153,7 +151,7 @@ class RunningTransport:
             await self.receiver.wait_event("connected", other.receiver.node_id)
 
 
-def in_trio(test: Callable[[S], Awaitable[None]]) -> Callable[[S], None]:
+def in_trio[S: TransportFixture](test: Callable[[S], Awaitable[None]]) -> Callable[[S], None]:
     """Wrap an async test as a synchronous one, so that the suite does not need a pytest plugin."""
 
     @functools.wraps(test)

@@ -5,7 +5,7 @@ import json
 import os
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any, Final, Literal, TextIO, TypeAlias, get_args
+from typing import Any, Final, Literal, TextIO, get_args
 
 from replikv.errors import CompactedError, LaggedError
 from replikv.machine.reserved_keys import RESERVED_PREFIX
@@ -13,10 +13,10 @@ from replikv.store.change import Change
 
 __all__ = ["EventKind", "StreamEvent", "StreamRecorder", "WatchStream", "read_streams", "write_streams"]
 
-EventKind: TypeAlias = Literal["change", "progress", "compacted", "lagged", "end"]
+type EventKind = Literal["change", "progress", "compacted", "lagged", "end"]
 """The kinds of events that can follow ``begin`` in a stream."""
 
-_EVENTS: Final = frozenset(get_args(EventKind))
+_EVENTS: Final = frozenset(get_args(EventKind.__value__))
 _CHANGES: Final = frozenset({"put", "delete", "expire"})
 
 

@@ -10,7 +10,7 @@ import math
 import uuid
 import zoneinfo
 from collections import OrderedDict
-from typing import Annotated, Any, ClassVar, Final, Literal, NamedTuple, NewType, Optional, TypeVar, Union
+from typing import Annotated, Any, ClassVar, Final, Literal, NamedTuple, NewType, Optional, Union
 
 import attrs
 import pytest
@@ -21,7 +21,6 @@ from replikv.errors import ConfigurationError, EncodingError, SchemaError
 from replikv.machine.values import decode_value, encode_value
 from replikv.store.typed.schema import VERSION_ENTRY, Schema
 
-T = TypeVar("T")
 Zip = NewType("Zip", str)
 
 
@@ -131,7 +130,7 @@ class Admin(User):
     pass
 
 
-def schema(record_class: type[T], **options: Any) -> Schema[T]:
+def schema[T](record_class: type[T], **options: Any) -> Schema[T]:
     return Schema(
         record_class, options.get("version", 1), options.get("upgrade", {}), options.get("ignore_unknown", False)
     )
@@ -141,7 +140,7 @@ def through_the_map(plain: Any) -> Any:
     return decode_value(encode_value(plain, 1 << 20))
 
 
-def returned(record_class: type[T], value: T) -> T:
+def returned[T](record_class: type[T], value: T) -> T:
     """The object that a reader gets."""
     one = schema(record_class)
     return one.decode("key", through_the_map(one.encode("key", value)))

@@ -2,7 +2,7 @@
 
 import random
 import time
-from typing import Any, TypeAlias
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -14,7 +14,7 @@ from replikv.store.watches.index import Intervals, WatchIndex
 from replikv.store.watches.selection import select
 from replikv.store.watches.watch import Watch, WatchOptions
 
-Arguments: TypeAlias = tuple[str, str | None, str | None, str | None]
+type Arguments = tuple[str, str | None, str | None, str | None]
 """Prefix, key, start and stop."""
 
 WORDS = ["", "a", "aa", "ab", "abc", "b", "ba", "c", "é", "\U0010ffff"]

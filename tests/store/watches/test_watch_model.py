@@ -7,7 +7,7 @@ ordered, unique, atomic, reliable and resumable. It also checks previous values,
 import contextlib
 import dataclasses
 from collections.abc import Iterable
-from typing import Any, TypeAlias
+from typing import Any
 
 import pytest
 import trio
@@ -25,7 +25,7 @@ from replikv.store.store import Store
 from replikv.store.watches.hub import WatchHub
 from replikv.store.watches.watch import Watch
 
-Write: TypeAlias = tuple[str, dict[str, int | None] | str]
+type Write = tuple[str, dict[str, int | None] | str]
 
 NAMES = ["", "a", "aa", "ab", "b", "ba"]
 KEYS = st.sampled_from(NAMES)

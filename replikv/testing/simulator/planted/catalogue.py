@@ -4,7 +4,7 @@ import contextlib
 import dataclasses
 import functools
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from replikv.testing.simulator.options import FAULT_GROUPS, Options
 from replikv.testing.simulator.patching import Patch
@@ -12,8 +12,8 @@ from replikv.testing.simulator.simulation import Report, run
 
 __all__ = ["CATALOGUE", "LAGGING", "NO_FAULTS", "SMALL", "Bug", "Original", "bug", "find", "planted", "replaces"]
 
-Plant: TypeAlias = Callable[[Patch], None]
-Original: TypeAlias = Callable[..., Any]
+type Plant = Callable[[Patch], None]
+type Original = Callable[..., Any]
 """The real function that a planted bug replaces."""
 
 
