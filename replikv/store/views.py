@@ -57,13 +57,13 @@ class _View[T](MappingView):
 
     __slots__ = ("__weakref__", "_cursor", "_restarts", "_source")
 
-    def __init__(self, source: Rows[T] | Callable[[], Self]) -> None:
+    def __init__(self, source: Rows[T] | Callable[[], _View[T]]) -> None:
         self._source = source
         self._cursor: Generator[T] | None = None
         self._restarts = callable(source)
 
     @classmethod
-    def live(cls, read: Callable[[], Self]) -> Self:
+    def live(cls, read: Callable[[], _View[Any]]) -> Self:  # with T or Self for Any, the views would be invariant
         """Return a view that follows the map like a dict's, by calling ``read`` for each operation."""
         with contextlib.suppress(CompactedError, FutureRevisionError, ClusterClosedError):
             read()  # invalid arguments are reported now, and the state of the replica when the view is used
