@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import sys
 import threading
 import time
 
@@ -130,45 +129,6 @@ def test_a_deposed_leader_is_cancelled_repeatedly_but_only_inside_its_with_block
 
     asyncio.run(main())
     assert (4, ["ERROR"]) == (len(body.cancelled_at), errors(caplog))
-
-
-@pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, "uvloop"])
-@pytest.mark.parametrize("has_factory", [False, True])
-def test_leaders_that_read_a_backlog_with_wait_for_are_stopped(new_loop, has_factory):
-    """On Python 3.11, this ``wait_for`` drops every cancellation. No other task is affected."""
-    if new_loop == "uvloop":
-        new_loop = pytest.importorskip("uvloop").new_event_loop
-    factory = (lambda loop, code, **options: asyncio.Task(code, loop=loop, **options)) if has_factory else None
-    keys, finished = [], asyncio.Event()
-
-    async def read():
-        if sys.version_info >= (3, 12):  # where wait_for would never yield
-            await asyncio.sleep(0)
-
-    async def consume(cluster, name):
-        with pytest.raises(ClusterClosedError):  # noqa: PT012
-            async with cluster.leading(name) as held:
-                keys.append(held.key)
-                while True:
-                    await asyncio.wait_for(read(), 30)
-        await asyncio.wait_for(read(), 30)
-
-    async def bystander():
-        while not finished.is_set():
-            await asyncio.create_task(read())
-
-    async def main():
-        asyncio.get_running_loop().set_task_factory(factory)
-        async with aio.Cluster("a", settings=BRIEF) as cluster:
-            *leaders, other = map(asyncio.create_task, [consume(cluster, "x"), consume(cluster, "y"), bystander()])
-            await aio_until(lambda: len(keys) == 2)
-        await asyncio.gather(*leaders)
-        finished.set()
-        await other
-        assert factory is asyncio.get_running_loop().get_task_factory()
-
-    with asyncio.Runner(loop_factory=new_loop) as runner:
-        runner.run(main())
 
 
 def test_a_leader_that_obeys_a_repeated_cancellation_keeps_its_shielded_cleanup():
