@@ -10,6 +10,8 @@ from typing import Any, overload
 
 import replikv
 from replikv import (
+    ABSENT,
+    KEEP,
     Change,
     Compare,
     Entry,
@@ -29,9 +31,8 @@ from replikv.store import reads
 from replikv.store.arguments import RAISE
 from replikv.store.change import Kind
 from replikv.store.contenders import Rule
-from replikv.store.entry import Absent
 from replikv.store.hints import Hints
-from replikv.store.leases import HeldLease, Keep
+from replikv.store.leases import HeldLease
 from replikv.store.reads import LocalMap
 from replikv.store.typed.schema import Upgrade
 from replikv.store.views import Items, Keys, Values
@@ -294,7 +295,7 @@ class Store(LocalReads[replikv.Store]):
         )
 
     async def put(
-        self, key: str, value: Any, *, lease: HeldLease | int | Keep | None = None, ttl_s: float | None = None
+        self, key: str, value: Any, *, lease: HeldLease | int | KEEP | None = None, ttl_s: float | None = None
     ) -> int:
         """Set a key, and return the revision of the change.
 
@@ -360,10 +361,10 @@ class Store(LocalReads[replikv.Store]):
     async def compare_and_set(
         self,
         key: str,
-        expected: Any | Absent,
-        value: Any | Absent,
+        expected: Any | ABSENT,
+        value: Any | ABSENT,
         *,
-        lease: HeldLease | int | Keep | None = None,
+        lease: HeldLease | int | KEEP | None = None,
         ttl_s: float | None = None,
     ) -> bool:
         """Set a key only if its current value equals ``expected``, and return whether it was set.
@@ -386,7 +387,7 @@ class Store(LocalReads[replikv.Store]):
         value: Any,
         *,
         revision: int,
-        lease: HeldLease | int | Keep | None = None,
+        lease: HeldLease | int | KEEP | None = None,
         ttl_s: float | None = None,
     ) -> bool:
         """Set a key only if its ``mod_revision`` still equals ``revision``, and return whether it was set.
@@ -397,7 +398,7 @@ class Store(LocalReads[replikv.Store]):
         return await self._call(self._wrapped.replace, key, value, revision=revision, lease=lease, ttl_s=ttl_s)
 
     async def update(
-        self, mapping: Mapping[str, Any] | Iterable[tuple[str, Any]], *, lease: HeldLease | int | Keep | None = None
+        self, mapping: Mapping[str, Any] | Iterable[tuple[str, Any]], *, lease: HeldLease | int | KEEP | None = None
     ) -> int:
         """Set several keys atomically, and return the revision of the change. Readers never see a partial update.
 
@@ -974,7 +975,7 @@ class TypedStore[T](LocalReads[replikv.TypedStore[T]]):
         return TypedStore(self._caller, self._for_read().scoped(prefix))
 
     async def put(
-        self, key: str, value: T, *, lease: HeldLease | int | Keep | None = None, ttl_s: float | None = None
+        self, key: str, value: T, *, lease: HeldLease | int | KEEP | None = None, ttl_s: float | None = None
     ) -> int:
         """Set a key to an instance of the class, and return the revision of the change. See :meth:`Store.put`."""
         return await self._converting(self._wrapped).put(key, value, lease=lease, ttl_s=ttl_s)
@@ -1012,10 +1013,10 @@ class TypedStore[T](LocalReads[replikv.TypedStore[T]]):
     async def compare_and_set(
         self,
         key: str,
-        expected: T | Absent,
-        value: T | Absent,
+        expected: T | ABSENT,
+        value: T | ABSENT,
         *,
-        lease: HeldLease | int | Keep | None = None,
+        lease: HeldLease | int | KEEP | None = None,
         ttl_s: float | None = None,
     ) -> bool:
         """Set a key only if its current value equals ``expected``, and return whether it was set.
@@ -1035,7 +1036,7 @@ class TypedStore[T](LocalReads[replikv.TypedStore[T]]):
         value: T,
         *,
         revision: int,
-        lease: HeldLease | int | Keep | None = None,
+        lease: HeldLease | int | KEEP | None = None,
         ttl_s: float | None = None,
     ) -> bool:
         """Set a key only if its ``mod_revision`` still equals ``revision``, and return whether it was set.
@@ -1045,7 +1046,7 @@ class TypedStore[T](LocalReads[replikv.TypedStore[T]]):
         return await self._converting(self._wrapped).replace(key, value, revision=revision, lease=lease, ttl_s=ttl_s)
 
     async def update(
-        self, mapping: Mapping[str, T] | Iterable[tuple[str, T]], *, lease: HeldLease | int | Keep | None = None
+        self, mapping: Mapping[str, T] | Iterable[tuple[str, T]], *, lease: HeldLease | int | KEEP | None = None
     ) -> int:
         """Set several keys atomically, and return the revision of the change.
 

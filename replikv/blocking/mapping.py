@@ -7,7 +7,7 @@ from typing import Any, cast
 from replikv.blocking.base import Wrapper
 from replikv.store.arguments import check_mapping
 from replikv.store.hints import Hints
-from replikv.store.leases import HeldLease, Keep
+from replikv.store.leases import KEEP, HeldLease
 from replikv.store.lowlevel.records import survives_clear
 from replikv.store.lowlevel.watches import calling_through, underlying_store
 from replikv.store.typed.typed import TypedStore
@@ -34,7 +34,7 @@ class Map[WrappedT, V](Wrapper[WrappedT], Hints, MutableMapping[str, V]):
         self,
         mapping: Mapping[str, V] | Iterable[tuple[str, V]] = (),
         *,
-        lease: HeldLease | int | Keep | None = None,
+        lease: HeldLease | int | KEEP | None = None,
         timeout_s: float | None = None,
         **values: V,
     ) -> int:

@@ -11,6 +11,8 @@ from typing import Any, overload
 
 import replikv
 from replikv import (
+    ABSENT,
+    KEEP,
     Change,
     Compare,
     Entry,
@@ -31,8 +33,7 @@ from replikv.store import reads
 from replikv.store.arguments import RAISE
 from replikv.store.change import Kind
 from replikv.store.contenders import Rule
-from replikv.store.entry import Absent
-from replikv.store.leases import HeldLease, Keep
+from replikv.store.leases import HeldLease
 from replikv.store.reads import LocalMap
 from replikv.store.typed.schema import Upgrade
 from replikv.store.views import Items, Keys, Values
@@ -312,7 +313,7 @@ class Store(LocalReads[replikv.Store, Any]):
         key: str,
         value: Any,
         *,
-        lease: HeldLease | int | Keep | None = None,
+        lease: HeldLease | int | KEEP | None = None,
         ttl_s: float | None = None,
         timeout_s: float | None = None,
     ) -> int:
@@ -384,10 +385,10 @@ class Store(LocalReads[replikv.Store, Any]):
     def compare_and_set(
         self,
         key: str,
-        expected: Any | Absent,
-        value: Any | Absent,
+        expected: Any | ABSENT,
+        value: Any | ABSENT,
         *,
-        lease: HeldLease | int | Keep | None = None,
+        lease: HeldLease | int | KEEP | None = None,
         ttl_s: float | None = None,
         timeout_s: float | None = None,
     ) -> bool:
@@ -414,7 +415,7 @@ class Store(LocalReads[replikv.Store, Any]):
         value: Any,
         *,
         revision: int,
-        lease: HeldLease | int | Keep | None = None,
+        lease: HeldLease | int | KEEP | None = None,
         ttl_s: float | None = None,
         timeout_s: float | None = None,
     ) -> bool:
@@ -1056,7 +1057,7 @@ class TypedStore[T](LocalReads[replikv.TypedStore[T], T]):
         key: str,
         value: T,
         *,
-        lease: HeldLease | int | Keep | None = None,
+        lease: HeldLease | int | KEEP | None = None,
         ttl_s: float | None = None,
         timeout_s: float | None = None,
     ) -> int:
@@ -1104,10 +1105,10 @@ class TypedStore[T](LocalReads[replikv.TypedStore[T], T]):
     def compare_and_set(
         self,
         key: str,
-        expected: T | Absent,
-        value: T | Absent,
+        expected: T | ABSENT,
+        value: T | ABSENT,
         *,
-        lease: HeldLease | int | Keep | None = None,
+        lease: HeldLease | int | KEEP | None = None,
         ttl_s: float | None = None,
         timeout_s: float | None = None,
     ) -> bool:
@@ -1135,7 +1136,7 @@ class TypedStore[T](LocalReads[replikv.TypedStore[T], T]):
         value: T,
         *,
         revision: int,
-        lease: HeldLease | int | Keep | None = None,
+        lease: HeldLease | int | KEEP | None = None,
         ttl_s: float | None = None,
         timeout_s: float | None = None,
     ) -> bool:

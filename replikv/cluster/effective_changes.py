@@ -197,7 +197,7 @@ class EffectiveChanges:
             for field in self._target.fields[binding]:
                 value, state = field.read()
                 previous, previous_state = self._fields.get((binding, field.key), (None, None))
-                if previous_state is None or not all(map(_is_same, state, previous_state)):
+                if previous_state is None or not all(map(_is_same, state, previous_state, strict=False)):
                     self._fields[binding, field.key] = value, state
                     self._add(Change(field.key, value, previous, self._revision, "put"))
         if self._held is not None:

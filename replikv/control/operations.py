@@ -45,7 +45,7 @@ from replikv.storage.volumes import may_be_ephemeral
 from replikv.store.change import Change, Kind
 from replikv.store.entry import Entry
 from replikv.store.leadership import candidates
-from replikv.store.leases import KEEP, Keep
+from replikv.store.leases import KEEP
 from replikv.store.lowlevel.records import versions
 from replikv.store.lowlevel.runs import pinned, settings_of
 from replikv.store.lowlevel.writes import encoded_value, operations_max
@@ -138,7 +138,7 @@ class Operations:
         if keep_ttl and (ttl_s is not None or lease is not None):
             raise ConfigurationError("keep_ttl cannot be combined with a lease or a TTL")
         plain = from_json(value)
-        chosen: int | Keep | None = KEEP if keep_ttl else lease
+        chosen: int | KEEP | None = KEEP if keep_ttl else lease
         if if_revision is None:
             return await store.put(key, plain, lease=chosen, ttl_s=ttl_s)
         if await store.replace(key, plain, revision=if_revision, lease=chosen, ttl_s=ttl_s):

@@ -208,7 +208,7 @@ class _Member:
         elif self._collection and isinstance(value, list | tuple | set | frozenset):
             if len(item_types := self._item_types(len(value))) != len(value):
                 raise InvalidValueError(f"expected {len(item_types)} items")
-            return self._collection(map(_Type.convert, item_types, value))
+            return self._collection(map(_Type.convert, item_types, value, strict=True))
         return self._scalar(value)
 
     def _scalar(self, value: Any) -> Any:

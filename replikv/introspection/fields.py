@@ -40,7 +40,7 @@ __all__ = [
     "types_in",
 ]
 
-MISSING: Final[Any] = object()
+MISSING = sentinel("MISSING")
 """Stands for a value that does not exist or is not known."""
 
 ATOMS: Final = frozenset({types.NoneType, bool, int, float, str, bytes})

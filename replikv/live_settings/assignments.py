@@ -80,7 +80,7 @@ def _comparisons(one: Any, other: Any) -> Iterator[bool]:
             yield from _comparisons(item, other.get(key, MISSING))
     elif isinstance(one, list | tuple) and isinstance(other, list | tuple):
         yield len(one) == len(other)
-        yield from itertools.chain.from_iterable(map(_comparisons, one, other))
+        yield from itertools.chain.from_iterable(map(_comparisons, one, other, strict=False))
     elif isinstance(one, set | frozenset) and isinstance(other, set | frozenset):
         yield len(one) == len(other)
         yield from (item in other for item in one)

@@ -406,7 +406,9 @@ class Binding:
             except InvalidValueError as exc:
                 path = self._public_part(exc.path)
                 field, key = ".".join(path), "/".join(path)
-                revealed = map(partial(self._reveals, exc.reason), [self.prefix + n for n in values], values.values())
+                revealed = map(
+                    partial(self._reveals, exc.reason), [self.prefix + n for n in values], values.values(), strict=True
+                )
                 reason = self._without_secrets(exc.reason, revealed)
                 value = self.masked(self.prefix + key, values.get(key))
                 raise SchemaError(f"{field or ', '.join(values)}: {reason}", key, field, value) from None

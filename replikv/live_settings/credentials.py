@@ -25,16 +25,7 @@ from replikv.masking import HIDDEN, texts_of, without_passwords
 __all__ = ["NOT_SECRET", "Credentials", "is_credential"]
 
 
-class _NotSecret(enum.Enum):
-    """A single-member enum, so that the marker survives copying and pickling."""
-
-    NOT_SECRET = enum.auto()
-
-    def __repr__(self) -> str:
-        return "replikv.NOT_SECRET"
-
-
-NOT_SECRET: Final = _NotSecret.NOT_SECRET
+NOT_SECRET = sentinel("NOT_SECRET", repr="replikv.NOT_SECRET")
 """Marks a live setting that only looks like a credential, as in ``routing_key: Annotated[str, NOT_SECRET]``.
 
 Nothing in the field is masked because of its name. Declared secrets and the passwords in URLs are still masked. For

@@ -126,8 +126,8 @@ def same(one: Any, other: Any) -> bool:
         return bool(one == other)
     try:
         if kind is dict or kind is list or kind is tuple:
-            are_alike = len(one) == len(other) and all(map(same, one, other))
-            return are_alike and (kind is not dict or all(map(same, one.values(), other.values())))
+            are_alike = len(one) == len(other) and all(map(same, one, other, strict=True))
+            return are_alike and (kind is not dict or all(map(same, one.values(), other.values(), strict=True)))
         if kind is float:
             return repr(one) == repr(other)
         if library_of(kind):

@@ -97,7 +97,7 @@ def _bracket(
     ]
     guard: list[Put | Delete] = [_MARKER, *deletions[0]]
     write: list[Put | Delete] = [*records, *itertools.chain.from_iterable(deletions)]
-    if len(records) > 1 and any(map(operator.gt, _growth(keyspace, guard), _growth(keyspace, write))):
+    if len(records) > 1 and any(map(operator.gt, _growth(keyspace, guard), _growth(keyspace, write), strict=True)):
         return None
     before, after = RawTxn(condition, guard, ()), RawTxn(condition, write, [Delete(_MARKER.key)])
     return Bracket(encode_transact(before), encode_transact(after))

@@ -48,7 +48,7 @@ def _pop_batch(names: list[bytes], records: list[Record]) -> bytes:
     parts = [*names[:count], *records[:count]]
     sizes = list(map(len, parts))
     if sum(sizes) > CHUNK_BYTES:  # end the batch with the key that fills it
-        totals = list(itertools.accumulate(map(operator.add, sizes[:count], sizes[count:])))
+        totals = list(itertools.accumulate(map(operator.add, sizes[:count], sizes[count:], strict=True)))
         count = bisect.bisect_left(totals, CHUNK_BYTES) + 1
         parts = [*names[:count], *records[:count]]
         sizes = list(map(len, parts))

@@ -629,7 +629,7 @@ class Keyspace:
         """
         revisions, leases, live = columns_of(records)
         order = [*KeyRange().select(self._live, 1, reverse=True), *keys]
-        if not all(map(operator.lt, order, order[1:])):
+        if not all(map(operator.lt, order, order[1:], strict=False)):
             raise InternalError(f"the snapshot has keys that are repeated or out of order, near {keys[0]!r}")
         if self._log or max(revisions) > self.revision or live.count(1) != len(keys):
             raise InternalError(
@@ -660,7 +660,9 @@ class Keyspace:
             own = [self._live.find(key) or key for key in keys]
         shards = self._records
         found = [shards[hash(key) >> _SHARD_SHIFT].get(key, b"") for key in own]
-        return own, cast("list[Record]", found) if found == records else list(map(self._own_record, own, records))
+        return own, cast("list[Record]", found) if found == records else list(
+            map(self._own_record, own, records, strict=False)
+        )
 
     # -- the floors ----------------------------------------------------------------------------------------------------
 

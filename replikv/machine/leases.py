@@ -186,9 +186,11 @@ class Leases:
 def _chunks(header: bytes, table: dict[int, int], numbers: dict[int, int]) -> Iterator[bytes]:
     yield header
     if numbers:
-        yield from pack_chunks(map(_NUMBERED_ITEM.pack, table, table.values(), map(numbers.get, table, table)))
+        yield from pack_chunks(
+            map(_NUMBERED_ITEM.pack, table, table.values(), map(numbers.get, table, table, strict=True), strict=True)
+        )
     else:
-        yield from pack_chunks(map(_ITEM.pack, table, table.values()))
+        yield from pack_chunks(map(_ITEM.pack, table, table.values(), strict=True))
 
 
 def _timed_items(

@@ -119,6 +119,6 @@ def digest_of(key: str, record: Record) -> int:
 
 def digest_of_all(keys: Iterable[str], records: Iterable[Record]) -> int:
     """Return the sum of :func:`digest_of` over the keys and their records, in half the time of separate calls."""
-    checksums = list(map(zlib.crc32, records, map(zlib.crc32, map(str.encode, keys))))
-    total: int = sum(map(operator.mul, checksums, checksums))
+    checksums = list(map(zlib.crc32, records, map(zlib.crc32, map(str.encode, keys)), strict=True))
+    total: int = sum(map(operator.mul, checksums, checksums, strict=True))
     return total

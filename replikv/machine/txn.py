@@ -465,7 +465,7 @@ No traps are enabled, so NaN is simply unordered, and comparing with a float doe
 _FIELDS: Final = {Target.CREATE_REVISION: 1, Target.MOD_REVISION: 2, Target.VERSION: 3, Target.LEASE: 4}
 """Maps each target to its index in an unpacked record."""
 
-_MISSING: Final = object()
+_MISSING = sentinel("_MISSING")
 """The value of a missing key. It is equal only to itself, and is unordered."""
 
 

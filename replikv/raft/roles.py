@@ -16,7 +16,6 @@
 
 import enum
 from collections.abc import Mapping
-from types import MappingProxyType
 from typing import Final
 
 from replikv.errors import InternalError
@@ -33,7 +32,7 @@ class Role(enum.StrEnum):
     LEADER = "leader"
 
 
-TRANSITIONS: Final[Mapping[Role, Mapping[Role, str]]] = MappingProxyType(
+TRANSITIONS: Final[Mapping[Role, Mapping[Role, str]]] = frozendict(
     {
         Role.FOLLOWER: {
             Role.FOLLOWER: "sees a newer term, or hears from its leader",

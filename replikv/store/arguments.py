@@ -27,7 +27,7 @@ __all__ = [
     "unwrap",
 ]
 
-RAISE: Final = object()
+RAISE = sentinel("RAISE")
 """The sentinel default for ``pop``, meaning that a missing key raises KeyError."""
 
 

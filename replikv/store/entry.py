@@ -1,32 +1,17 @@
 """The ``Entry`` of a key, and the ``ABSENT`` sentinel for a missing key."""
 
 import dataclasses
-import enum
 from dataclasses import dataclass
-from typing import Any, Final, Literal
+from typing import Any
 
 from replikv.machine.record import Record, unpack_record
 from replikv.machine.values import decode_value
 
-__all__ = ["ABSENT", "Absent", "Entry", "entry_of"]
+__all__ = ["ABSENT", "Entry", "entry_of"]
 
 
-class _Absent(enum.Enum):
-    """A single-member enum, so that the sentinel survives copying and pickling and type checkers can narrow it."""
-
-    ABSENT = "ABSENT"
-
-    def __repr__(self) -> str:
-        return "replikv.ABSENT"
-
-    __str__ = __repr__
-
-
-ABSENT: Final = _Absent.ABSENT
+ABSENT = sentinel("ABSENT", repr="replikv.ABSENT")
 """The sentinel for a missing key in ``compare_and_set`` and ``Compare.value``. None is an ordinary value."""
-
-type Absent = Literal[_Absent.ABSENT]
-"""The type of :data:`ABSENT`."""
 
 
 @dataclass(frozen=True, slots=True, init=False)

@@ -10,12 +10,11 @@ proposed right behind the grant. If the write overtakes the grant, or the grant 
 """
 
 import contextlib
-import enum
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, Literal, Protocol, runtime_checkable
+from typing import Final, Protocol, runtime_checkable
 
 import trio
 
@@ -37,7 +36,7 @@ from replikv.process.holders import Holder
 from replikv.process.stalls import current_stall_detector
 from replikv.store.grants import granted
 
-__all__ = ["KEEP", "HeldLease", "Keep", "Lease", "LeaseStatus", "held_leases", "lease_id", "until_answered"]
+__all__ = ["KEEP", "HeldLease", "Lease", "LeaseStatus", "held_leases", "lease_id", "until_answered"]
 
 MARGIN: Final = 0.1
 """The safety margin, as a fraction of the TTL, in case the holder's clock runs slower than the leader's."""
@@ -57,22 +56,8 @@ the most by which an outage can extend the caller's timeout.
 """
 
 
-class _Keep(enum.Enum):
-    """A single-member enum, so that the sentinel can be used in type annotations, like ``ABSENT``."""
-
-    KEEP = "KEEP"
-
-    def __repr__(self) -> str:
-        return "replikv.KEEP"
-
-    __str__ = __repr__
-
-
-KEEP: Final = _Keep.KEEP
+KEEP = sentinel("KEEP", repr="replikv.KEEP")
 """A sentinel for the ``lease`` argument of a put: the key keeps its current lease, or stays without one."""
-
-type Keep = Literal[_Keep.KEEP]
-"""The type of :data:`KEEP`."""
 
 
 @runtime_checkable

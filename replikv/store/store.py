@@ -43,11 +43,11 @@ from replikv.store.arguments import (
 from replikv.store.change import Change, Kind
 from replikv.store.clearing import clear
 from replikv.store.encoding import Encoder
-from replikv.store.entry import ABSENT, Absent
+from replikv.store.entry import ABSENT
 from replikv.store.equality import equals_itself, same_values
 from replikv.store.expiring import increment_with_ttl, write_with_ttl
 from replikv.store.grants import choose_lease_id, propose_behind
-from replikv.store.leases import KEEP, HeldLease, Keep, Lease, LeaseStatus, lease_id
+from replikv.store.leases import KEEP, HeldLease, Lease, LeaseStatus, lease_id
 from replikv.store.link import Link, Run
 from replikv.store.reads import LocalReads
 from replikv.store.time_left import time_left_s
@@ -193,7 +193,7 @@ class Store(LocalReads):
     # -- single-key writes ---------------------------------------------------------------------------------------------
 
     async def put(
-        self, key: str, value: Any, *, lease: HeldLease | int | Keep | None = None, ttl_s: float | None = None
+        self, key: str, value: Any, *, lease: HeldLease | int | KEEP | None = None, ttl_s: float | None = None
     ) -> int:
         """Set a key, and return the revision of the change.
 
@@ -283,10 +283,10 @@ class Store(LocalReads):
     async def compare_and_set(
         self,
         key: str,
-        expected: Any | Absent,
-        value: Any | Absent,
+        expected: Any | ABSENT,
+        value: Any | ABSENT,
         *,
-        lease: HeldLease | int | Keep | None = None,
+        lease: HeldLease | int | KEEP | None = None,
         ttl_s: float | None = None,
     ) -> bool:
         """Set a key only if its current value equals ``expected``, and return whether it was set.
@@ -348,7 +348,7 @@ class Store(LocalReads):
         value: Any,
         *,
         revision: int,
-        lease: HeldLease | int | Keep | None = None,
+        lease: HeldLease | int | KEEP | None = None,
         ttl_s: float | None = None,
     ) -> bool:
         """Set a key only if its ``mod_revision`` still equals ``revision``, and return whether it was set.
@@ -368,7 +368,7 @@ class Store(LocalReads):
     # -- multi-key writes ----------------------------------------------------------------------------------------------
 
     async def update(
-        self, mapping: Mapping[str, Any] | Iterable[tuple[str, Any]], *, lease: HeldLease | int | Keep | None = None
+        self, mapping: Mapping[str, Any] | Iterable[tuple[str, Any]], *, lease: HeldLease | int | KEEP | None = None
     ) -> int:
         """Set several keys atomically, and return the revision of the change. Readers never see a partial update.
 

@@ -31,7 +31,7 @@ from replikv.process.results import Raised, Result, Returned
 from replikv.store.arguments import check_count, check_key, range_of, refusal
 from replikv.store.contention import Contended, Turn
 from replikv.store.entry import Entry, entry_of
-from replikv.store.leases import KEEP, HeldLease, Keep
+from replikv.store.leases import KEEP, HeldLease
 from replikv.store.link import Link, Run
 from replikv.store.txn import Lowering, nothing_to_keep
 from replikv.store.views import Items, Keys, Rows, Values
@@ -154,7 +154,7 @@ class Transaction:
 
     # -- writes --------------------------------------------------------------------------------------------------------
 
-    def put(self, key: str, value: Any, *, lease: HeldLease | int | Keep | None = None) -> None:
+    def put(self, key: str, value: Any, *, lease: HeldLease | int | KEEP | None = None) -> None:
         """Set a key when the transaction commits. ``lease`` works as in ``store.put``, and ``KEEP`` counts as a read.
 
         ``KEEP`` sees the transaction's own earlier writes.

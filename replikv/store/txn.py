@@ -16,8 +16,8 @@ from replikv.machine.txn import DEPTH_MAX, Comparison, RawKeyValue, RawTxn, Rela
 from replikv.machine.values import decode_value
 from replikv.store.arguments import check_count, check_key, range_of
 from replikv.store.encoding import Encoder
-from replikv.store.entry import ABSENT, Absent, Entry
-from replikv.store.leases import KEEP, HeldLease, Keep, lease_id
+from replikv.store.entry import ABSENT, Entry
+from replikv.store.leases import KEEP, HeldLease, lease_id
 from replikv.store.link import Link
 
 __all__ = [
@@ -88,7 +88,7 @@ class Compare:
         cls,
         key: str | None,
         operator: Operator,
-        value: Any | Absent,
+        value: Any | ABSENT,
         *,
         prefix: str | None = None,
         start: str | None = None,
@@ -171,7 +171,7 @@ class Put:
 
     key: str
     value: Any
-    lease: HeldLease | int | Keep | None = None
+    lease: HeldLease | int | KEEP | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -295,7 +295,7 @@ class Lowering:
         encode_key(key, self._settings.key_bytes_max)
         return key
 
-    def put(self, key: str, value: Any, lease: HeldLease | int | Keep | None) -> machine_txn.Put:
+    def put(self, key: str, value: Any, lease: HeldLease | int | KEEP | None) -> machine_txn.Put:
         """Convert a Put to the representation that the state machine uses."""
         name, data = self.key(key), self.encoder.value(key, value)
         return machine_txn.Put(name, data, self._keep(name) if lease is KEEP else lease_id(lease))

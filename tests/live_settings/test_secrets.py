@@ -53,7 +53,7 @@ SECRET = [
     Pair,
     Broken,
     list["Undefined"],  # noqa: F821
-    T,
+    *Box.__type_params__,
 ]
 PUBLIC = [Many[int], Tree, Box[int], Literal["Login"], Annotated[str, "a note"], pydantic.JsonValue, Any]
 

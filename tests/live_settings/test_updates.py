@@ -759,7 +759,7 @@ async def test_a_dropped_field_leaves_the_rest_of_a_dict_in_effect(cluster, defi
 
 
 @dataclasses.dataclass(frozen=True)
-class Range(Generic[T]):
+class Range(Generic[T]):  # noqa: UP046  # applications still use this syntax
     low: T
     steps: tuple[T, ...] = ()
 

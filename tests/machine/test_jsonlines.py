@@ -56,9 +56,9 @@ def same(left: Any, right: Any) -> bool:
     if type(left) is not type(right):
         return False
     if type(left) in {list, tuple}:
-        return len(left) == len(right) and all(map(same, left, right))
+        return len(left) == len(right) and all(map(same, left, right, strict=False))
     if type(left) is dict:
-        return len(left) == len(right) and all(map(same, left.items(), right.items()))
+        return len(left) == len(right) and all(map(same, left.items(), right.items(), strict=False))
     if type(left) in {set, frozenset}:
         rest = list(right)
         for element in left:

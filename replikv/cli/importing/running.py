@@ -162,7 +162,7 @@ def _identical(left: Any, right: Any) -> bool:
     if type(left) is not type(right):
         return False
     if type(left) is list:
-        return len(left) == len(right) and all(map(_identical, left, right))
+        return len(left) == len(right) and all(map(_identical, left, right, strict=True))
     if type(left) is dict:
         return _identical([*left], [*right]) and _identical([*left.values()], [*right.values()])
     if type(left) in (float, Decimal) and str(left) == str(right):  # NaN is unequal to itself

@@ -367,7 +367,7 @@ def _without_computed(stored: Any, dumped: Any, fields: Any) -> Any:
             if key in fields or key not in dumped
         }
     if {type(stored), type(dumped), type(fields)} <= _SEQUENCES and len(stored) == len(dumped) == len(fields):
-        return list(map(_without_computed, stored, dumped, fields))
+        return list(map(_without_computed, stored, dumped, fields, strict=True))
     return stored
 
 

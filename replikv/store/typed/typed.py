@@ -6,7 +6,7 @@ import operator
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Protocol, overload
+from typing import TYPE_CHECKING, Any, Protocol, overload
 
 from replikv.errors import ConfigurationError, SchemaError
 from replikv.machine.record import Record, value_of
@@ -14,9 +14,9 @@ from replikv.machine.values import decode_value
 from replikv.process.callers import repeatable
 from replikv.store.arguments import RAISE, check_mapping
 from replikv.store.change import Change, Kind
-from replikv.store.entry import ABSENT, Absent, Entry, entry_of
+from replikv.store.entry import ABSENT, Entry, entry_of
 from replikv.store.equality import same_values
-from replikv.store.leases import HeldLease, Keep
+from replikv.store.leases import KEEP, HeldLease
 from replikv.store.reads import LocalReads
 from replikv.store.scans import Scan
 from replikv.store.typed.schema import Schema
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 __all__ = ["TypedChange", "TypedEntry", "TypedStore", "TypedWatch"]
 
 
-_MISSING: Final = object()
+_MISSING = sentinel("_MISSING")
 """Sentinel default for untyped reads, used to detect a missing key."""
 
 
@@ -228,7 +228,7 @@ class TypedStore[T](LocalReads):
     # -- writes --------------------------------------------------------------------------------------------------------
 
     async def put(
-        self, key: str, value: T, *, lease: HeldLease | int | Keep | None = None, ttl_s: float | None = None
+        self, key: str, value: T, *, lease: HeldLease | int | KEEP | None = None, ttl_s: float | None = None
     ) -> int:
         """Set a key to an instance of the class, and return the revision of the change. See :meth:`Store.put`."""
         return await self._call(self._store.put, key, self._schema.encode(key, value), lease=lease, ttl_s=ttl_s)
@@ -270,10 +270,10 @@ class TypedStore[T](LocalReads):
     async def compare_and_set(
         self,
         key: str,
-        expected: T | Absent,
-        value: T | Absent,
+        expected: T | ABSENT,
+        value: T | ABSENT,
         *,
-        lease: HeldLease | int | Keep | None = None,
+        lease: HeldLease | int | KEEP | None = None,
         ttl_s: float | None = None,
     ) -> bool:
         """Set a key only if its current value equals ``expected``, and return whether it was set.
@@ -303,7 +303,7 @@ class TypedStore[T](LocalReads):
         value: T,
         *,
         revision: int,
-        lease: HeldLease | int | Keep | None = None,
+        lease: HeldLease | int | KEEP | None = None,
         ttl_s: float | None = None,
     ) -> bool:
         """Set a key only if its ``mod_revision`` still equals ``revision``, and return whether it was set.
@@ -315,7 +315,7 @@ class TypedStore[T](LocalReads):
         )
 
     async def update(
-        self, mapping: Mapping[str, T] | Iterable[tuple[str, T]], *, lease: HeldLease | int | Keep | None = None
+        self, mapping: Mapping[str, T] | Iterable[tuple[str, T]], *, lease: HeldLease | int | KEEP | None = None
     ) -> int:
         """Set several keys atomically, and return the revision of the change.
 

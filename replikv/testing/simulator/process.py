@@ -2,7 +2,6 @@
 
 import dataclasses
 import math
-import types
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from random import Random
@@ -41,7 +40,7 @@ class Process(BaseProcess):
     """
 
     cluster: Cluster
-    arguments: Mapping[str, Any] = types.MappingProxyType({})
+    arguments: Mapping[str, Any] = frozendict()
     """The ``Cluster`` arguments that locate the cluster."""
 
     def __init__(

@@ -10,7 +10,7 @@ import math
 import uuid
 import zoneinfo
 from collections import OrderedDict
-from typing import Annotated, Any, ClassVar, Final, Literal, NamedTuple, NewType, Optional, Union
+from typing import Annotated, Any, ClassVar, Final, Literal, NamedTuple, NewType, Optional, TypeVar, Union
 
 import attrs
 import pytest
@@ -421,7 +421,7 @@ def test_invalid_versions_are_refused(version: int, upgrade: Any, reason: str) -
         (complex, "Made.field is annotated as <class 'complex'>, which cannot be stored: use None, bool, int"),
         (OrderedDict[str, int], "cannot be stored"),
         (Pair, "cannot be stored"),
-        (T, "cannot be stored"),
+        (TypeVar("T"), "cannot be stored"),
         (list[complex], "cannot be stored"),
         (Colour | str, "a value of Colour and str are both stored as str, so a stored value could be either"),
         (User | Address, "User and Address are both stored as dict"),

@@ -1,10 +1,9 @@
 """Typed maps accept unions of IP types, and any annotation that pydantic accepts."""
 
 import dataclasses
-import sys
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Interface, IPv6Network
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, ClassVar, Generic, TypeVar
+from typing import TYPE_CHECKING, Annotated, ClassVar
 
 import attrs
 import pydantic
@@ -14,9 +13,7 @@ from replikv.errors import ConfigurationError, SchemaError
 from replikv.store.typed.schema import VERSION_ENTRY, Schema
 
 if TYPE_CHECKING:
-    from logging import Logger  # noqa: TC004  # used only on Python 3.14 and later, where annotations are lazy
-
-T = TypeVar("T")
+    from logging import Logger
 
 
 def dataclass_of(annotation):
@@ -73,7 +70,7 @@ def test_a_union_of_ip_addresses_is_strict():
 
 
 @dataclasses.dataclass
-class Box(Generic[T]):
+class Box[T]:
     size: T
 
 
@@ -93,16 +90,13 @@ class Graded:
     high: list[Annotated[int, Incomparable()]] = dataclasses.field(default_factory=list)
 
 
-READABLE = [Box[Annotated[int, {"unit": "cm"}]]]
+@dataclasses.dataclass
+class Parcel:
+    size: int
+    log: ClassVar[Logger]
 
-if sys.version_info >= (3, 14):
 
-    @dataclasses.dataclass
-    class Parcel:
-        size: int
-        log: ClassVar[Logger]
-
-    READABLE.append(Parcel)
+READABLE = [Box[Annotated[int, {"unit": "cm"}]], Parcel]
 
 
 class Doubled(pydantic.BaseModel, extra="allow"):
