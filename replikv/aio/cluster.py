@@ -496,9 +496,7 @@ class Cluster(ClusterBase):
         once.
 
         ``TaskGroup`` and ``gather`` may not pass the repeated cancellations on, so the tasks in them must check
-        ``leadership.remaining_s``, or ``run.lost`` in a permanent task. On Python 3.11, ``wait_for`` can drop every
-        cancellation, so after the tenth repeat, replikv also cancels any task that the body starts right after being
-        cancelled.
+        ``leadership.remaining_s``, or ``run.lost`` in a permanent task.
 
         Cancellations from your own code or from ``stop_on_signal()`` are not repeated. If the body loses one of those,
         it remains the leader until the cluster shuts down.

@@ -1,7 +1,7 @@
 """Deals with code that keeps running after it has lost its lock, its leadership or its job's run.
 
 Nothing can force such a holder to stop. A thread has to check ``lost``, and asyncio delivers a cancellation only once,
-so ``wait_for`` or an error in a ``finally`` clause can lose it. Meanwhile, a replacement starts in another process.
+so an error in a ``finally`` clause can lose it. Meanwhile, a replacement starts in another process.
 
 Every holder therefore gets ``Settings.cleanup_timeout_s`` to finish, counted from when it is told to stop. After that,
 it is reported until it ends. If it would never end on its own and runs on asyncio, it is also cancelled repeatedly.
@@ -12,7 +12,6 @@ import asyncio
 import contextlib
 import math
 import os
-import sys
 import threading
 from collections.abc import Callable
 from functools import partial
@@ -26,9 +25,6 @@ __all__ = ["Holder", "HolderWatchdog"]
 
 CANCEL_INTERVAL_S: Final = 0.05
 """The interval between repeated cancellations. Code that has lost one may well lose several more."""
-
-PLAIN_REPEATS: Final = 10
-"""How many of them affect only the holder's own task. One that obeys them may still start tasks, as ``shield`` does."""
 
 FINDINGS_MAX: Final = 10
 """The maximum number of holders that ``doctor()`` lists individually."""
@@ -151,8 +147,6 @@ class Holder:
             self._report()
             self._cancellations += 1
             task.cancel()
-            if sys.version_info < (3, 12) and self._cancellations > PLAIN_REPEATS:
-                _CancellingFactory.install(task, lambda: self.is_running)
             task.get_loop().call_later(CANCEL_INTERVAL_S, self._cancel_again)
 
     def _report(self) -> None:
@@ -171,38 +165,3 @@ class Holder:
             return
         with contextlib.suppress(Exception):  # an error in the application's log processors must not crash trio
             get_logger("cluster", node=watchdog.node_id).error("holder did not stop", key=self.key, reason=finding)
-
-
-class _CancellingFactory:
-    """A task factory that cancels the tasks that a holder starts in the step in which it is cancelled again.
-
-    On Python 3.11, ``wait_for`` runs its argument in a new task, and drops a cancellation if that task has finished. In
-    a consumer with a backlog it always has, so cancelling only the consumer never works, however often it is repeated.
-    """
-
-    def __init__(self, previous: Callable[..., asyncio.Future[Any]] | None) -> None:
-        self._previous = previous
-        self._holders: dict[asyncio.Task[Any] | None, Callable[[], bool]] = {}
-
-    @classmethod
-    def install(cls, task: asyncio.Task[Any], is_holding: Callable[[], bool]) -> None:
-        """Wrap the loop's task factory for one iteration, in which the task that was just cancelled takes its step."""
-        loop = task.get_loop()
-        if not isinstance(factory := loop.get_task_factory(), cls):
-            loop.set_task_factory(factory := cls(factory))
-        factory._holders[task] = is_holding
-        loop.call_soon(factory._uninstall, task)
-
-    def _uninstall(self, task: asyncio.Task[Any]) -> None:
-        self._holders.pop(task, None)
-        if not self._holders and (loop := task.get_loop()).get_task_factory() is self:
-            loop.set_task_factory(self._previous)
-
-    def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> Any:
-        if self._previous is None:
-            task: asyncio.Future[Any] = asyncio.Task(coroutine, loop=loop, **options)
-        else:
-            task = self._previous(loop, coroutine, **options)
-        if (is_holding := self._holders.get(asyncio.current_task(loop))) and is_holding():
-            task.cancel()
-        return task
