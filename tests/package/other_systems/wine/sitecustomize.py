@@ -1,13 +1,18 @@
-"""Works around two gaps in Wine 8. ``.ci/wine-python`` installs this file.
+"""Adds the built-ins that Python 3.14 lacks, and works around two gaps in Wine 8.
+
+``.ci/wine-python`` installs this file. The gaps are:
 
 - When trio starts, it compares the results of two socket ioctls to detect layered service providers. Wine implements
   only one of them, and has no such providers.
 - ``os.getppid`` calls ``PssCaptureSnapshot``, which Wine lacks, so the process aborts.
 """
 
+import builtins
 import importlib.machinery
 import os
 import sys
+
+from new_builtins import frozendict, sentinel  # noqa: A004
 
 
 class Loader(importlib.machinery.SourceFileLoader):
@@ -37,5 +42,7 @@ def getppid():
     return information[5]
 
 
+builtins.frozendict = frozendict
+builtins.sentinel = sentinel
 sys.meta_path.insert(0, Finder)
 os.getppid = getppid
