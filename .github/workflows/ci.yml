@@ -13,7 +13,8 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 90
     container:
-      image: buildpack-deps:bookworm # .ci/run installs Debian's packages
+      # .ci/run installs Debian's packages. The image provides Python, because setup-python's builds are for Ubuntu.
+      image: python:3.15-bookworm
       options: --init --privileged # the tests orphan processes and create namespaces
     steps:
       - uses: actions/checkout@v5

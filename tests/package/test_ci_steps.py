@@ -1,8 +1,10 @@
 """The named steps of .ci/run and .ci/release."""
 
+import os
 import re
 import shutil
 import subprocess
+import sys
 
 import pytest
 from support.releases import ROOT
@@ -81,3 +83,20 @@ def test_an_unknown_name_is_refused_with_the_documented_names(script):
     rows = re.findall(r"(?m)^\| `(\w+)` \|", (ROOT / "CONTRIBUTING.md").read_text("utf-8"))
     assert names
     assert " ".join(names) in " ".join(rows)
+
+
+def test_the_checks_stop_before_installing_anything_if_python_is_too_old(tmp_path):
+    shutil.copytree(ROOT / ".ci", tmp_path / "tree/.ci")
+    (tmp_path / "sitecustomize.py").write_text("import sys; sys.version_info = (3, 14, 0)", "utf-8")
+    old_python = f'PYTHONPATH="{tmp_path}" exec "{sys.executable}" "$@"'
+    programs = dict.fromkeys(["python", "python3", "python3.15"], old_python) | {"apt-get": "echo apt-get; exit 1"}
+    for name, command in programs.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{command}\n", "utf-8")
+        (tmp_path / name).chmod(0o755)
+
+    environment = os.environ | {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    done = subprocess.run([tmp_path / "tree/.ci/run"], env=environment, capture_output=True, text=True, check=False)
+
+    assert done.stderr.startswith("Python 3.15 or later, with ensurepip, was not found")
+    assert "apt-get" not in done.stdout
+    assert 1 == done.returncode
