@@ -26,8 +26,8 @@ def mounted(cluster, **options):
 
 
 def client_for(app, path="/"):
-    """Return a client that skips the lifespan, whose streams the oldest supported Starlette leaves unclosed."""
-    return contextlib.closing(TestClient(app, f"http://localhost{path}"))
+    """Return an in-process client, to be used as a context manager."""
+    return TestClient(app, f"http://localhost{path}")
 
 
 @contextlib.contextmanager
