@@ -1,8 +1,7 @@
 """A pytest plugin that keeps tests away from development data, and provides fixtures for in-memory clusters.
 
 Wherever replikv is installed, pytest imports this module on every run. The peers, and with them trio, are therefore
-imported only when a test uses a fixture. For the same reason, the module has to load under old versions of pytest: its
-hooks use ``hookwrapper=True``, because pluggy 1.0 (Debian 12) does not accept ``wrapper=True``.
+imported only when a test uses a fixture.
 """
 
 import inspect
@@ -32,22 +31,23 @@ def anyio_backend():
 """
 
 
-@pytest.hookimpl(hookwrapper=True, tryfirst=True)
-def pytest_load_initial_conftests(early_config: pytest.Config) -> Iterator[None]:
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_load_initial_conftests(early_config: pytest.Config) -> Generator[None, object, object]:
     """Open the sandbox before any ``conftest.py`` or other plugin can import the application."""
     basetemp = getattr(early_config.known_args_namespace, "basetemp", None)
     roots = early_config.rootpath, early_config.invocation_params.dir
     early_config.add_cleanup(open_sandbox(roots, [Path(basetemp)] if basetemp else []))
-    yield
+    return (yield)
 
 
-@pytest.hookimpl(hookwrapper=True)
-def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any]:
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     """Explain why a test that was written for asyncio has failed on trio."""
-    outcome = yield
+    report = yield
     on_trio = getattr(getattr(item, "callspec", None), "params", {}).get("anyio_backend") == "trio"
-    if on_trio and outcome.excinfo is None and (report := outcome.get_result()).failed:
+    if on_trio and report.failed:
         report.sections.append(("replikv", ANYIO_HINT))
+    return report
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -1,10 +1,7 @@
 """The bundled pytest plugin, used as an application's tests would use it."""
 
-import importlib.metadata
-import importlib.util
 import os
 import re
-import shutil
 import subprocess
 import sys
 import tomllib
@@ -34,12 +31,6 @@ async def test_good(replikv_cluster, store, autojump_clock):
 async def test_bad(replikv_cluster, autojump_clock):
     assert replikv_cluster.random.random() < 0
 """
-
-OLD_PYTEST_PYTHON = os.environ.get("OLD_PYTEST_PYTHON", "/usr/bin/python3")
-"""An interpreter with pytest 7.2 and pluggy 1.0, such as Debian 12's with the python3-pytest package."""
-
-DEPENDENCIES = ["cbor2", "sortedcontainers", "structlog", "trio"]
-INDIRECT_DEPENDENCIES = ["attr", "attrs", "idna", "outcome", "sniffio", "typing_extensions"]
 
 SANDBOXED_APPLICATION = """
 import dataclasses
@@ -136,48 +127,17 @@ def test_without_pytest_trio_the_fixture_says_what_is_missing(users_tests: Path)
     assert "a test with the marker 'trio' needs pytest-trio: pip install pytest-trio" in output
 
 
-@pytest.fixture
-def old_pytest() -> list[str]:
-    """The command that runs pytest 7.2 with pluggy 1.0, on a Python that can load this environment's extensions."""
-    program = "import pluggy, pytest, sys; print(sys.implementation.cache_tag, pytest.__version__, pluggy.__version__)"
-    versions = ""
-    if shutil.which(OLD_PYTEST_PYTHON):
-        versions = subprocess.run(
-            [OLD_PYTEST_PYTHON, "-c", program], capture_output=True, text=True, check=False
-        ).stdout
-    if not re.match(rf"{sys.implementation.cache_tag} 7\.2\.\S+ 1\.0\.", versions):
-        pytest.skip(
-            "needs pytest 7.2 and pluggy 1.0 on this version of Python:"
-            " install Debian 12's python3-pytest, or set OLD_PYTEST_PYTHON"
-        )
-    return [OLD_PYTEST_PYTHON, "-m", "pytest"]
-
-
-def link_packages(directory: Path, *names: str) -> None:
-    """Make packages of this environment importable from a directory, with the metadata that declares their plugins."""
-    directory.mkdir()
-    for name in names:
-        if spec := importlib.util.find_spec(name):  # some indirect dependencies come and go between releases
-            source = Path(spec.submodule_search_locations[0] if spec.submodule_search_locations else spec.origin)
-            (directory / source.name).symlink_to(source)
-    for name in {"replikv", "anyio", "pytest_trio"}.intersection(names):
-        (metadata,) = {file.locate().parent for file in importlib.metadata.files(name) if file.name == "METADATA"}
-        (directory / metadata.name).symlink_to(metadata)
-
-
 @pytest.mark.slow
 @pytest.mark.slow_cases(first=1)
-@pytest.mark.parametrize("plugins", [[], ["pytest_trio"]], ids=["without-pytest-trio", "with-pytest-trio"])
-def test_the_plugin_works_under_pytest_7_2(old_pytest: list[str], users_tests: Path, plugins: list[str]) -> None:
+@pytest.mark.parametrize("has_trio", [False, True], ids=["without-pytest-trio", "with-pytest-trio"])
+def test_the_plugin_works_without_any_configuration(users_tests: Path, has_trio: bool) -> None:
     """The plugin is loaded through its entry point, as it is wherever replikv is installed."""
-    packages = users_tests / ".packages"
-    link_packages(packages, "replikv", *DEPENDENCIES, *INDIRECT_DEPENDENCIES, "anyio", *plugins)
     (users_tests / "test_sandboxed.py").write_text(SANDBOXED_APPLICATION, "utf-8")
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("PYTEST_", "REPLIKV_"))}
     done = subprocess.run(
-        [*old_pytest, "-rfEp", "--replikv-seed=1"],
+        [sys.executable, "-m", "pytest", "-rfEp", "--replikv-seed=1", *([] if has_trio else ["-p", "no:trio"])],
         cwd=users_tests,
-        env=environment | {"PYTHONPATH": str(packages)},
+        env=environment,
         capture_output=True,
         text=True,
         check=False,
@@ -190,11 +150,11 @@ def test_the_plugin_works_under_pytest_7_2(old_pytest: list[str], users_tests: P
         "test_a_write_survives_a_kill": "PASSED",
         "test_a_write_survives_a_kill_on_asyncio[asyncio]": "PASSED",
         "test_a_write_survives_a_kill_on_asyncio[trio]": "FAILED",
-        "test_another_process_takes_over": "PASSED" if plugins else "ERROR",
-        "test_good": "PASSED" if plugins else "ERROR",
-        "test_bad": "FAILED" if plugins else "ERROR",
+        "test_another_process_takes_over": "PASSED" if has_trio else "ERROR",
+        "test_good": "PASSED" if has_trio else "ERROR",
+        "test_bad": "FAILED" if has_trio else "ERROR",
     }
     assert expected == outcomes, output
     assert 1 == output.count("def anyio_backend():")
-    assert (2 if plugins else 1) == output.count("repeat this test with --replikv-seed=1\n")
-    assert plugins or "a test with the marker 'trio' needs pytest-trio" in output
+    assert (2 if has_trio else 1) == output.count("repeat this test with --replikv-seed=1\n")
+    assert has_trio or "a test with the marker 'trio' needs pytest-trio" in output
