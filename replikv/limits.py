@@ -22,7 +22,7 @@ try:
     from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport, Storage
 except ImportError as exc:
     raise ModuleNotFoundError(
-        "the storage needs the package limits 5.0 or later: pip install 'replikv[limits]'", name=exc.name
+        "the storage needs the package limits: pip install 'replikv[limits]'", name=exc.name
     ) from exc
 
 __all__ = ["ReplikvStorage"]
@@ -132,12 +132,9 @@ class ReplikvStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
         """The errors that ``wrap_exceptions`` applies to."""
         return ReplikvError, OSError
 
-    def incr(self, key: str, expiry: int, amount: float = 1, *, elastic_expiry: bool = False) -> int:
-        """Add to a fixed window, which begins with its first hit, and return its count.
-
-        With ``elastic_expiry``, which only ``limits`` 4 passes, each hit extends the window to its full length.
-        """
-        return self._hit((_ElasticWindow if elastic_expiry else _FixedWindow)(key, expiry), amount)
+    def incr(self, key: str, expiry: int, amount: float = 1) -> int:
+        """Add to a fixed window, which begins with its first hit, and return its count."""
+        return self._hit(_FixedWindow(key, expiry), amount)
 
     def get(self, key: str) -> int:
         """Return the count of a fixed window."""
@@ -378,14 +375,6 @@ class _FixedWindow(_Window):
 
     def end_us(self, groups: _Groups, now_us: int) -> int:
         return max(groups, default=now_us + self.length_us)
-
-
-class _ElasticWindow(_FixedWindow):
-    def end_us(self, groups: _Groups, now_us: int) -> int:  # noqa: ARG002
-        return now_us + self.length_us
-
-    async def _replace(self, store: Store, revision: int, groups: _Groups, now_us: int) -> bool:
-        return await super()._replace(store, revision, {max(groups): sum(groups.values())}, now_us)
 
 
 class _MovingWindow(_Window):

@@ -20,7 +20,6 @@ from replikv.process.threads import run_in_thread
 from replikv.store.lowlevel.runs import pinned
 
 try:
-    from openfeature import api
     from openfeature.evaluation_context import EvaluationContext
     from openfeature.event import ProviderEvent, ProviderEventDetails
     from openfeature.exception import ErrorCode, ProviderNotReadyError
@@ -45,7 +44,7 @@ class ReplikvProvider(AbstractProvider):
 
     Install it with ``api.set_provider(ReplikvProvider(cluster))``. Each evaluation reads this process's replica, and
     works from any thread. If you ask for a type other than a string, stored text is parsed as JSON. The evaluation
-    context is ignored. The provider requires openfeature-sdk 0.8 or later.
+    context is ignored.
 
     If the key is missing or has the wrong type, or the cluster is not running, you get your default value with an error
     code.
@@ -129,7 +128,7 @@ class ReplikvProvider(AbstractProvider):
             return
         problem, thread = self._problem(), threading.current_thread()
         # The SDK turns an exception into the ERROR status, but set_provider_and_wait would also raise it.
-        would_propagate = hasattr(api, "set_provider_and_wait") and thread is self._installing_thread
+        would_propagate = thread is self._installing_thread
         self._outcome = thread, problem is None or would_propagate
         if problem is not None and not would_propagate:
             raise ProviderNotReadyError(problem)

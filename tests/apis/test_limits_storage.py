@@ -71,9 +71,6 @@ def test_a_strategy_agrees_with_the_memory_storage(cluster, clock, strategy, lim
         if rng.random() < 0.02:
             model.clear(item, key)
             limiter.clear(item, key)
-            if strategy == SLIDING:  # limits 5.0 fails to clear its own counters
-                for name in memory.sliding_window_keys(item.key_for(key), item.get_expiry(), clock.now):
-                    memory.clear(name)
         assert model.test(item, key, cost=cost) == limiter.test(item, key, cost=cost)
         assert model.hit(item, key, cost=cost) == limiter.hit(item, key, cost=cost)
         expected, actual = model.get_window_stats(item, key), limiter.get_window_stats(item, key)
@@ -365,11 +362,14 @@ def test_slowapi_needs_a_middleware_to_serve_requests_that_wait_when_an_outage_b
     def index(request: Request):
         return Response()
 
-    async def middleware(scope, receive, send):  # with @app.middleware, older versions of Starlette leak a stream
-        Request(scope).state.view_rate_limit = None
-        await app(scope, receive, send)
+    if has_middleware:
 
-    client = TestClient(middleware if has_middleware else app, raise_server_exceptions=False)
+        @app.middleware("http")
+        async def set_rate_limit(request: Request, call_next):
+            request.state.view_rate_limit = None
+            return await call_next(request)
+
+    client = TestClient(app, raise_server_exceptions=False)
     with stalled(cluster), ThreadPoolExecutor(2) as pool:
         assert statuses == sorted(pool.map(lambda _: client.get("/").status_code, range(2)))
 
@@ -396,14 +396,6 @@ def test_deducting_a_fractional_cost_exhausts_the_limit(cluster, clock, strategy
 def test_a_cost_above_the_limit_consumes_nothing(cluster, clock, strategy):
     limiter = limiter_of(cluster, strategy)
     assert [False, True] == [limiter.hit(TWO, cost=2.5), limiter.hit(TWO, cost=2)]
-
-
-@pytest.mark.parametrize(("is_elastic", "counts"), [(False, [1, 2, 1, 1]), (True, [1, 2, 3, 1])])
-def test_a_fixed_window_accepts_the_arguments_of_limits_4(cluster, clock, is_elastic, counts):
-    storage = limiter_of(cluster).storage
-    for pause_s, count in zip([0, 400, 400, 601], counts, strict=True):
-        clock.now += pause_s
-        assert count == storage.incr("key", 600, elastic_expiry=is_elastic, amount=1)
 
 
 def test_flask_limiter_shows_its_configuration_without_the_secret():

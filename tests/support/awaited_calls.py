@@ -55,7 +55,7 @@ def classes_of(module: ModuleType) -> Iterator[type]:
 
 
 def awaits(function: Callable[..., Any]) -> bool:
-    wrapped = inspect.unwrap(function)  # a decorator of an early trio hides what it is
+    wrapped = inspect.unwrap(function)
     if inspect.iscoroutinefunction(wrapped) or inspect.isasyncgenfunction(wrapped):
         return True
     told = str(inspect.signature(function, annotation_format=Format.STRING).return_annotation)

@@ -52,7 +52,7 @@ def deterministic_trio(world: World) -> Iterator[None]:
         if not hasattr(getattr(_TRIO, owner, None) if owner else _TRIO, last):
             raise ConfigurationError(
                 f"the simulator needs trio._core._run.{name}, which is missing from trio {trio.__version__}; use trio"
-                " 0.29 to 0.35"
+                " 0.35"
             )
     with Patch() as patch:
         patch.set(_TRIO, "_ALLOW_DETERMINISTIC_SCHEDULING", True)
