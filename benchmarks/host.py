@@ -33,7 +33,7 @@ class Host:
         latencies_ms = _sync_latencies_ms(directory)
         return cls(
             cpu=_cpu(),
-            cores=len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 0,
+            cores=os.process_cpu_count() or 0,
             system=f"{platform.system()} {platform.release()}",
             python=f"{platform.python_implementation()} {platform.python_version()}",
             directory=str(directory),

@@ -60,7 +60,7 @@ def exit_if_only_listeners_remain() -> None:
     The thread first gets a grace period of ``STEP_S``, so that it can receive the last changes that the program made.
     """
     main, thread = threading.main_thread(), threading.current_thread()
-    # Some Python versions join executor threads before they mark the main thread as stopped.
+    # Python joins executor threads before it marks the main thread as stopped.
     ending = getattr(threading, "_SHUTTING_DOWN", False) or not main.is_alive()
     if not ending or thread.daemon or thread is main or thread not in _listeners:
         return

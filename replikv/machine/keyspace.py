@@ -3,10 +3,9 @@
 Revisions above the floor (the oldest retained revision) are consecutive. The empty map is at revision 0.
 
 *Memory.* Python's garbage collector tracks no per-key objects (a million tuples would add 200 ms to each collection).
-The dicts that grow with the map contain only str, bytes and int, so the collector skips them up to Python 3.13. Later
-versions track every dict, and a full collection visits one reference per key. No single object grows with the whole map
-either, because a dict with a million entries takes 100 ms to resize and just as long to free. Keys are therefore
-distributed over *shards* by hash.
+The dicts that grow with the map contain only str, bytes and int, so a full collection visits just one reference per
+key. No single object grows with the whole map either, because a dict with a million entries takes 100 ms to resize and
+just as long to free. Keys are therefore distributed over *shards* by hash.
 
 *Floors.* The *logical* floor is raised by a command, so all replicas reject the same reads. Memory is freed later and
 incrementally, up to the *physical* floor, which never passes a pin. Command results never depend on the physical floor.
@@ -62,7 +61,7 @@ When the pin is garbage collected, the weak reference's callback removes the ent
 CHANGE_BYTES: Final = 350
 """The memory overhead of a change in the history, excluding its key and the value it replaced.
 
-This covers a record header, a tuple, a bytearray, two dict slots and some integers. tracemalloc measures 325 bytes on
+This covers a record header, a tuple, a bytearray, two dict slots and some integers. tracemalloc measured 325 bytes on
 CPython 3.11, and the rest allows for allocator overhead.
 """
 
@@ -70,7 +69,7 @@ KEY_BYTES: Final = 200
 """The memory overhead of a key, excluding its characters and its value.
 
 This covers the str, bytes and record headers, and one slot each in a dict and in the sorted key index. tracemalloc
-measures 146 bytes on CPython 3.11, and a process with a million keys uses 189 per key. Command results depend on this
+measured 146 bytes on CPython 3.11, and a process with a million keys used 189 per key. Command results depend on this
 number, so it must never change.
 """
 
@@ -147,9 +146,9 @@ class Keyspace:
     returned or raised anything, and must be retried. Readers modify only the pins, one dict entry at a time. This
     relies on the GIL, which makes a single dict or list update atomic.
 
-    Few other operations are atomic. Python 3.11 may run the garbage collector whenever it allocates a tuple, list or
-    dict, even inside a C function. That runs finalizers, and lets other threads run. For example, ``list(a_dict)`` is
-    atomic, but ``list(a_dict.items())``, ``a_dict.copy()``, list slicing and ``struct.unpack`` are not.
+    Apart from those and ``list(a_dict)``, readers assume that nothing is atomic. An operation that allocates several
+    objects, such as ``list(a_dict.items())``, comes with no guarantee against a garbage collection, which runs
+    finalizers and lets other threads run.
 
     A signal handler or finalizer that interrupts a change cannot wait for it to finish. :meth:`version_at`,
     :meth:`search` and :meth:`pin` are therefore correct at every point during a change, because the writer logs each

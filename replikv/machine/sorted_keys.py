@@ -5,7 +5,7 @@ contrast, become untracked after their first collection. Keys are therefore stor
 tuples of at most ``BLOCK_KEYS`` keys. Blocks are grouped into *pages* of at most ``PAGE_BLOCKS`` blocks.
 
 Reads never modify the structure (there is no lazily built index), so other threads may read it. Reads also never slice
-a list, because Python 3.11 reads past the end of a list if another thread shortens it during the slice.
+a list, so they do not depend on a slice being atomic while another thread shortens the list.
 
 Invariants:
 

@@ -463,7 +463,7 @@ def discard_leftovers(filesystem: FileSystem, directory: Path) -> None:
 
 def check_replaceable(directory: Path) -> None:
     """Raise ConfigurationError if the directory cannot be renamed."""
-    if os.path.ismount(directory):  # Path.is_mount fails on Windows before Python 3.12
+    if directory.is_mount():
         raise ConfigurationError(
             f"{directory} is a mount point, which cannot be renamed: copy its contents to another directory, recover"
             " that directory, and copy the result back"

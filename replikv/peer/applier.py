@@ -13,8 +13,6 @@ COMMANDS_PER_CLOCK_CHECK = 64
 """The maximum number of commands applied between two clock checks (about 0.5 ms of work). The clock is checked sooner
 if the commands make many changes."""
 
-_MEMBERSHIP = EntryKind.MEMBERSHIP  # in Python 3.11, looking up an enum member costs as much as a call
-
 
 class Applier:
     """Applies committed entries and reports the results.
@@ -66,7 +64,7 @@ class Applier:
         done: list[Entry] = []
         while self._pending:
             entry = self._pending[0]
-            if entry.kind == _MEMBERSHIP:
+            if entry.kind == EntryKind.MEMBERSHIP:
                 self._on_membership(entry)
             elif entry.data and not self._apply_commands(entry, until, clock):
                 return done

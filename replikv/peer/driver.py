@@ -81,10 +81,6 @@ time."""
 TRIMMED_PER_TICK = 500
 """How many compacted history records are freed per tick, which takes about 1 ms. Each command also frees a few."""
 
-# In Python 3.11, looking up an enum member costs as much as a call.
-_LEADER = Role.LEADER
-_MEMBERSHIP = EntryKind.MEMBERSHIP
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DriverFactories:
@@ -410,7 +406,7 @@ class Driver:
             self._ticks_due = 0
             self._tick()
         self._check_leader()
-        if raft.role is _LEADER and (not self.quiescence.skips_sweep or self.settings_keeper.is_urgent):
+        if raft.role is Role.LEADER and (not self.quiescence.skips_sweep or self.settings_keeper.is_urgent):
             is_due = self.lease_messages.lease_server.checkpoints.is_due
             self.settings_keeper.propose_due(self.ticks, needs_checkpoint=is_due)
         self._proposer.flush()
@@ -699,7 +695,7 @@ class Driver:
 
     def _record_bindings(self, entries: Sequence[Entry]) -> None:
         for entry in entries:
-            if entry.kind == _MEMBERSHIP:
+            if entry.kind == EntryKind.MEMBERSHIP:
                 self.admission.record_entry(entry)
 
     def _set_membership(self, membership: Membership) -> None:

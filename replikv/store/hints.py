@@ -1,7 +1,7 @@
 """Helpful AttributeErrors for method names that users know from Redis, etcd and ZooKeeper clients.
 
-The names still appear missing to ``hasattr``, ``dir`` and type checkers. They are implemented as descriptors because,
-in Python 3.11, defining ``__getattr__`` slows down every attribute access on the class, and therefore every map read.
+The names still appear missing to ``hasattr``, ``dir`` and type checkers. They are implemented as descriptors because
+``__getattr__`` would also intercept an AttributeError that one of the class's properties raises.
 """
 
 from abc import ABCMeta

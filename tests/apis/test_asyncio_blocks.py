@@ -139,7 +139,7 @@ def test_asyncio_timeouts_and_cancellation_work_inside_and_around_a_context_mana
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(stay(), 0.05)
             with pytest.raises(ExceptionGroup) as caught:
-                await asyncio.create_task(in_a_group())  # on Python 3.11.2, it breaks later timeouts of its task
+                await in_a_group()
             assert caught.group_contains(ZeroDivisionError)
             gathered = asyncio.gather(stay(), stay())
             await aio_until(cluster.store.leases)

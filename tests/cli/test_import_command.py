@@ -103,7 +103,7 @@ BOMB = "a0: &a0 {a: 1, b: 1}\n" + "".join(f"a{n}: &a{n} {{a: *a{n - 1}, b: *a{n 
         ("a.json", '{\n"a": "NaN",\n"b": NaN}', "line 3: JSON does not support NaN"),
         ("a.json", '{\n"a": 1e999}', "line 2: 1e999 is too large for a float"),
         ("a.json", '{\n"a": ' + "1" * 5000 + "}", "line 2: a number has more than 4000 digits"),
-        ("a.json", '{\n"a": 1,\n}', "line [23]: invalid JSON: trailing comma before the closing bracket"),
+        ("a.json", '{\n"a": 1,\n}', "line 2: invalid JSON: trailing comma before the closing bracket"),
         ("a.json", '{\n// ours\n"a": 1}', "line 2: invalid JSON: comments are not allowed"),
         ("a.json", "```json\n{}", "line 1: invalid JSON: .*delete the lines with ```"),
         ("a.json", "{\n“a”: 1}", "line 2: invalid JSON: .*typographic quotes"),

@@ -96,7 +96,7 @@ async def test_a_failure_is_reported_without_secrets(start, cluster, autojump_cl
 
 
 class ApiError(ConnectionError):
-    """Python 3.11 cannot format this exception, because looking up ``__notes__`` raises KeyError."""
+    """Formatting this exception looks up ``__notes__``, which raises KeyError."""
 
     def __getattr__(self, name):
         return {}[name]

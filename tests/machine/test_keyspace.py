@@ -3,7 +3,6 @@
 import gc
 import itertools
 import struct
-import sys
 import zlib
 from collections.abc import Callable, Iterator
 
@@ -508,14 +507,13 @@ def test_keys_and_history_add_few_gc_tracked_objects(build: Callable[[int], Keys
 
     assert 20_000 == len(keyspace)
     assert 1000 == len(keyspace._log)
-    shards = len(keyspace._records) if sys.version_info >= (3, 14) else 0  # a fixed number of dicts, always tracked
+    shards = len(keyspace._records)  # a fixed number of dicts, always tracked
     assert 0.01 * len(keyspace) > len(gc.get_objects()) - before - shards
     things = [*records_of(keyspace).values(), *keyspace._skip_index.values(), *keyspace._log.values()]
     assert [] == [thing for thing in things if gc.is_tracked(thing)]
 
 
 def test_a_full_collection_visits_at_most_one_reference_per_key() -> None:
-    """Up to Python 3.13, it does not even do that, because the shards are not tracked."""
     keyspace = restored(grown(4000))
     for _ in range(3):  # a tuple is untracked once it has survived a collection
         gc.collect()
@@ -526,15 +524,7 @@ def test_a_full_collection_visits_at_most_one_reference_per_key() -> None:
             pending += (referents := gc.get_referents(thing))
             references += len(referents)
 
-    assert references / len(keyspace) < (1.3 if sys.version_info >= (3, 14) else 0.15)
-
-
-@pytest.mark.skipif(sys.version_info >= (3, 14), reason="tracks every dict from the start")
-def test_records_are_not_tracked_by_the_garbage_collector() -> None:
-    """Dicts with an entry per key stay untracked after puts, deletes, trims and restores."""
-    keyspace = grown(200)
-    for one in (keyspace, restored(keyspace)):
-        assert [] == [shard for shard in (*one._records, one._skip_index) if gc.is_tracked(shard)]
+    assert references / len(keyspace) < 1.3
 
 
 def test_loading_invalid_or_out_of_order_records_raises_internal_error() -> None:

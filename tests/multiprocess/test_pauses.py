@@ -1,6 +1,5 @@
 """Snapshots under load cause neither an election nor long pauses of the event loop."""
 
-import sys
 from pathlib import Path
 
 import pytest
@@ -10,8 +9,8 @@ from harness.processes import Group, check_pauses, running_processes
 PAUSE_MAX_S = 0.05
 SLOW_PAUSE_MAX_S = 0.5
 """For the short runs, which also pass on a machine that is ten times slower."""
-COLLECTION_PER_KEY_S = 0.2e-6 if sys.version_info >= (3, 14) else 0.0
-"""The most that a key may add to a full garbage collection, which traverses every dict on Python 3.14 and later."""
+COLLECTION_PER_KEY_S = 0.2e-6
+"""The most that a key may add to a full garbage collection, which traverses every dict."""
 
 
 async def collect_first_indexes(group: Group, leader: str, seen: set[int]) -> None:

@@ -86,8 +86,6 @@ class Name(NamedTuple):
     """Returns the object at which ``path`` starts."""
     path: str
     without_it: str
-    since: tuple[int, int] = (3, 11)
-    """The first version of Python that has the name."""
 
 
 BIND_ERROR = "bind raises a ConfigurationError that names it"
@@ -100,7 +98,7 @@ NAMES = [
     # The standard library
     Name(module("sys"), "_current_frames", "a stall has no location, and no process counts as a supervisor"),
     Name(module("sys"), "_getframe", "trio, which calls it too, fails before a peer has started"),
-    Name(module("sys"), "_is_gil_enabled", "the GIL is assumed to be enabled", since=(3, 13)),
+    Name(module("sys"), "_is_gil_enabled", "the GIL is assumed to be enabled"),
     Name(module("threading"), "_SHUTTING_DOWN", "the program counts as exiting once its main thread has stopped"),
     Name(module("threading"), "_register_atexit", "jobs finish at atexit, when the thread pools have closed"),
     Name(module("concurrent.futures.thread"), "_worker", "likewise"),
@@ -139,9 +137,8 @@ DOCUMENTED = {"_asdict", "_fields", "_replace", "_exit", "__attrs_post_init__"}
 
 @pytest.mark.parametrize("name", NAMES, ids=lambda name: name.path)
 def test_the_installed_version_has_the_name(name: Name) -> None:
-    if sys.version_info >= name.since:
-        *parents, last = name.path.split(".")
-        assert hasattr(functools.reduce(getattr, parents, name.owner()), last), f"without it, {name.without_it}"
+    *parents, last = name.path.split(".")
+    assert hasattr(functools.reduce(getattr, parents, name.owner()), last), f"without it, {name.without_it}"
 
 
 def test_the_opcodes_that_tracing_looks_for_exist() -> None:

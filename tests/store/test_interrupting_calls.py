@@ -55,7 +55,7 @@ async def test_status_calls_can_interrupt_the_peer_at_any_line(autojump_clock) -
 def test_a_cluster_without_the_gil_starts_with_one_warning(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(sys, "_is_gil_enabled", lambda: False, raising=False)
+    monkeypatch.setattr(sys, "_is_gil_enabled", lambda: False)
 
     async def put(cluster: Any) -> int:
         async with cluster, cluster:

@@ -7,7 +7,7 @@ import urllib.request
 def fetch(request, timeout=60):
     """Return the response, like ``urlopen``, but bypass any proxy and close the response of an ``HTTPError``.
 
-    Since Python 3.14, an unclosed one causes a ``ResourceWarning`` in whichever test runs when it is collected.
+    An unclosed one causes a ``ResourceWarning`` in whichever test runs when it is collected.
     """
     try:
         return urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=timeout)

@@ -195,9 +195,7 @@ def _reason(text: str, exc: json.JSONDecodeError) -> str:
     """Explain why the text is not valid JSON, with specific messages for the most common mistakes."""
     if re.compile(r"#|//|/\*").match(text, exc.pos):
         return "comments are not allowed"
-    # Python 3.13 and later report the error at the comma. Earlier versions report it at the closing bracket.
-    comma = text[: exc.pos].rstrip().endswith(",")
-    if re.compile(r"\s*[]}]" if comma else r",\s*[]}]").match(text, exc.pos):
+    if re.compile(r",\s*[]}]").match(text, exc.pos):
         return "trailing comma before the closing bracket"
     return f"{exc.msg}, at character {exc.colno}"
 

@@ -64,6 +64,5 @@ def capture_backup(
     try:
         yield backup, iter(lambda: next(held[0], None), None)
     finally:
-        # Unpin the revision, even if a traceback still refers to the iterator. Closing a generator is not enough,
-        # because on Python 3.12 it may keep its local variables.
+        # Unpin the revision, even if a traceback still refers to the iterator, which has no close() method.
         held.clear()

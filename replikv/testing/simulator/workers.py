@@ -1,7 +1,6 @@
 """Entry points for the worker processes that run simulations in parallel.
 
-They cannot live in ``__main__``, because only forked workers can import that module. Workers are not forked on Windows
-or macOS, or on any platform from Python 3.14 onward.
+They cannot live in ``__main__``, because the workers start in a fresh interpreter, which cannot import that module.
 """
 
 import dataclasses

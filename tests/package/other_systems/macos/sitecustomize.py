@@ -86,8 +86,7 @@ for module, names in LINUX_ONLY.items():
         vars(module).pop(name, None)
         if name in getattr(module, "__all__", ()):
             module.__all__.remove(name)
-if hasattr(os, "process_cpu_count"):
-    os.process_cpu_count = os.cpu_count  # on Linux, it calls sched_getaffinity()
+os.process_cpu_count = os.cpu_count  # on Linux, it calls sched_getaffinity()
 socket.TCP_KEEPALIVE = 4  # the number that Linux has for TCP_KEEPIDLE
 socket.gethostname = lambda: "Office-MacBook-Pro.local"
 fcntl.F_FULLFSYNC = 51
