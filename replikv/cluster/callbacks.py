@@ -13,6 +13,7 @@ from replikv.cluster.callback_failures import Failures
 from replikv.cluster.effective_changes import EffectiveChanges, Target
 from replikv.cluster.listeners import Listeners
 from replikv.errors import ClusterClosedError, ConfigurationError
+from replikv.introspection.annotations import signature_of
 from replikv.jobs.host import JobHost
 from replikv.live_settings.binding import Binding
 from replikv.process.exception_groups import is_cancellation, sole_error
@@ -289,7 +290,7 @@ def _takes_change(function: object) -> bool:
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise ConfigurationError(f"{name} cannot be a callback, because calling a generator does not run its body")
     try:
-        signature = inspect.signature(function)
+        signature = signature_of(function)
     except ValueError:  # some C functions, such as ``cache_clear``, have no signature
         return False
     # Other optional parameters keep their defaults, as in ``lambda pool=pool: ...``.

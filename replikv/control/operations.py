@@ -11,7 +11,6 @@ import base64
 import contextlib
 import dataclasses
 import glob
-import inspect
 import os
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -30,6 +29,7 @@ from replikv.control.rendering import is_large, render
 from replikv.control.services import drain_service, list_services
 from replikv.control.settings import LiveSettings
 from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
+from replikv.introspection.annotations import signature_of
 from replikv.jobs.status import collect_job_findings, collect_job_notices
 from replikv.live_settings.secrecy import IsSecret, always
 from replikv.machine.json_values import from_json, to_json
@@ -627,9 +627,9 @@ class Operations:
 
 
 _CALLS: Final = {
-    name: inspect.signature(method) for name, method in sorted(vars(Operations).items()) if not name.startswith("_")
+    name: signature_of(method) for name, method in sorted(vars(Operations).items()) if not name.startswith("_")
 }
-"""Maps each call's name to its signature. This is cached because ``inspect.signature`` is slower than most calls."""
+"""Maps each call's name to its signature. This is cached because reading a signature is slower than most calls."""
 
 
 async def call(operations: Operations, name: object, arguments: object) -> Any:

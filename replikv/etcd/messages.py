@@ -14,7 +14,9 @@ tied to a protobuf version.
 
 import enum
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, dataclass_transform, get_args, get_origin, get_type_hints
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, dataclass_transform, get_args, get_origin
+
+from replikv.introspection.annotations import hints_of
 
 try:
     from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
@@ -77,7 +79,7 @@ def build_messages(namespace: Mapping[str, Any]) -> dict[str, type[Any]]:
         elif Message in bases:
             names.append(name)
             message = file.message_type.add(name=name)
-            for field, hint in get_type_hints(declared, include_extras=True).items():
+            for field, hint in hints_of(declared).items():
                 _add_field(message, field, *get_args(hint))
     pool = descriptor_pool.DescriptorPool()
     pool.AddSerializedFile(file.SerializeToString())

@@ -1,41 +1,84 @@
-"""Resolves type annotations: forward references, aliases, type variables and unions."""
+"""Reads signatures and annotations, and resolves forward references, aliases, type variables and unions.
 
-import annotationlib
+No other module evaluates an annotation. Python defers that, so an application's annotations may use names that only
+type checkers import, for which a plain ``inspect.signature`` or ``typing.get_type_hints`` raises NameError.
+"""
+
 import contextlib
+import inspect
 import sys
 import types
 import typing
-from collections.abc import Mapping
-from typing import Any
+from annotationlib import Format, get_annotations
+from collections.abc import Callable, Mapping
+from typing import Any, Final
 
 __all__ = [
     "alternatives",
-    "annotations_of",
     "evaluated",
+    "extra_items_of",
+    "hints_of",
+    "is_typed_dict",
     "is_unresolved",
+    "members_of",
     "notes_of",
+    "recursive_alias_in",
     "resolved",
+    "signature_of",
     "substituted",
     "type_arguments",
 ]
 
+_QUALIFIERS: Final = (typing.Final, typing.Required, typing.NotRequired, typing.ReadOnly)
 
-def annotations_of(kind: type) -> dict[str, Any]:
-    """Return a class's own annotations. A name that only type checkers import becomes a forward reference."""
-    return annotationlib.get_annotations(kind, format=annotationlib.Format.FORWARDREF)
+
+def signature_of(function: Callable[..., object]) -> inspect.Signature:
+    """Return a callable's signature. Raise ValueError if it has none, like some C functions."""
+    return inspect.signature(function, annotation_format=Format.FORWARDREF)
+
+
+def hints_of(kind: Any) -> dict[str, Any]:
+    """Return the annotations of a class and its bases. Those that cannot be resolved remain forward references."""
+    origin, arguments = typing.get_origin(kind) or kind, type_arguments(kind)
+    return {
+        name: substituted(evaluated(annotation, base), arguments.get(base, {}))
+        for base in reversed(origin.__mro__)
+        for name, annotation in get_annotations(base, format=Format.FORWARDREF).items()
+    }
+
+
+def is_typed_dict(kind: Any) -> bool:
+    """Return whether a type is a TypedDict. Unlike ``typing.is_typeddict``, this accepts that of typing_extensions."""
+    return hasattr(typing.get_origin(kind) or kind, "__required_keys__")
+
+
+def extra_items_of(kind: Any) -> Any:
+    """Return the type of the entries that a TypedDict allows besides its own, or None if it declares no such type."""
+    for base, arguments in reversed(type_arguments(kind).items()) if is_typed_dict(kind) else ():
+        if getattr(base, "__closed__", None):
+            break
+        if (extra := getattr(base, "__extra_items__", typing.NoExtraItems)) is not typing.NoExtraItems:
+            extra = substituted(evaluated(extra, base), arguments)
+            return None if resolved(extra)[0] in (typing.Never, typing.NoReturn) else extra
+    return None
 
 
 def evaluated(annotation: Any, owner: Any) -> Any:
     """Resolve the forward references in an annotation of a class or alias. If that fails, return it unchanged."""
     names = {one.__name__: one for one in getattr(owner, "__type_params__", ())} | {owner.__name__: owner}
     if isinstance(owner, type):
-        names |= {name: value for name, value in vars(owner).items() if isinstance(value, type)}
+        names |= {name: value for name, value in vars(owner).items() if _is_type(value)}
     holder = types.SimpleNamespace(__annotations__={"it": annotation})
     if isinstance(annotation, str):  # only a class's annotation may be ``Final``
         holder.__annotations__["it"] = typing.ForwardRef(annotation, is_argument=False, is_class=True)
     with contextlib.suppress(Exception):  # evaluating an annotation runs the application's code
         return typing.get_type_hints(holder, vars(sys.modules[owner.__module__]), names, include_extras=True)["it"]
     return annotation
+
+
+def _is_type(value: object) -> bool:
+    """Return whether a class attribute is a type. A field's default may have the name of one."""
+    return isinstance(value, type | typing.NewType) or _is_alias(value) or typing.get_origin(value) is not None
 
 
 def is_unresolved(annotation: Any) -> bool:
@@ -54,7 +97,7 @@ def substituted(annotation: Any, arguments: Mapping[Any, Any]) -> Any:
 
 
 def type_arguments(kind: Any) -> dict[type, dict[Any, Any]]:
-    """Map a class such as ``Box[int]``, and each of its bases, to the values of its type variables."""
+    """Map each base of a class such as ``Box[int]``, and then the class, to the values of its type variables."""
     origin = typing.get_origin(kind) or kind
     own = dict(zip(getattr(origin, "__parameters__", ()), typing.get_args(kind), strict=False))
     found = {origin: own}
@@ -64,56 +107,71 @@ def type_arguments(kind: Any) -> dict[type, dict[Any, Any]]:
     return found
 
 
-def _unwrapped(annotation: Any) -> tuple[Any, list[object]]:
-    """Return the type behind any aliases and ``Annotated``, and the ``Annotated`` metadata."""
-    notes: list[object] = []
-    while True:
-        alias = typing.get_origin(annotation) or annotation
-        if type(alias).__name__ == "TypeAliasType":
-            try:
-                value = evaluated(alias.__value__, alias)
-            except NameError:
-                return alias.__name__, notes
-            arguments = dict(zip(alias.__type_params__, typing.get_args(annotation), strict=False))
-            annotation = substituted(value, arguments)
-        elif alias is typing.Annotated:
-            notes += annotation.__metadata__
-            annotation = annotation.__origin__
-        else:
-            annotation, more = resolved(annotation)
-            return annotation, notes + more
+def resolved(annotation: Any) -> tuple[Any, list[object]]:
+    """Strip aliases, NewType, Annotated and qualifiers such as Final. Return the type and the Annotated metadata."""
+    origin, arguments = typing.get_origin(annotation) or annotation, typing.get_args(annotation)
+    if arguments and origin is typing.Annotated:
+        inner, notes = resolved(arguments[0])
+        return inner, [*arguments[1:], *notes]
+    if arguments and origin in _QUALIFIERS:
+        return resolved(arguments[0])
+    if isinstance(annotation, typing.NewType):
+        return resolved(annotation.__supertype__)
+    if _is_alias(origin):
+        return resolved(_expanded(origin, arguments))
+    if origin is typing.Literal and any(map(_is_alias, arguments)):
+        parts = [part for each in arguments for part in (alternatives(each) if _is_alias(each) else [each])]
+        return origin[*(None if part is types.NoneType else part for part in parts)], []
+    return annotation, []
 
 
-def _members(annotation: Any) -> list[tuple[Any, list[object]]]:
-    annotation, notes = _unwrapped(annotation)
-    if typing.get_origin(annotation) in (typing.Union, types.UnionType):
-        return [(kind, notes + more) for member in typing.get_args(annotation) for kind, more in _members(member)]
+def _is_alias(annotation: object) -> bool:
+    return type(annotation).__name__ == "TypeAliasType"  # from typing or typing_extensions
+
+
+def _value_of(alias: Any) -> Any:
+    """Return what an alias stands for, or its name as a forward reference if that cannot be evaluated."""
+    try:
+        return evaluated(alias.__value__, alias)
+    except Exception:  # evaluating an annotation runs the application's code
+        return alias.__name__
+
+
+def _expanded(alias: Any, arguments: tuple[Any, ...]) -> Any:
+    value = _value_of(alias)
+    if parameters := alias.__parameters__:
+        # Subscripting a tuple that lists the parameters first makes Python match them, with defaults and ``*Ts``.
+        with contextlib.suppress(TypeError):  # without arguments, the type variables remain
+            return typing.get_args(types.GenericAlias(tuple, (*parameters, value))[arguments])[-1]
+    return value
+
+
+def recursive_alias_in(annotation: Any, within: tuple[Any, ...] = ()) -> str | None:
+    """Return the name of an alias in an annotation that refers to itself, other than through a class's fields."""
+    origin = typing.get_origin(annotation) or annotation
+    if _is_alias(origin):
+        if origin in within:
+            return str(origin.__name__)
+        if name := recursive_alias_in(_value_of(origin), (*within, origin)):
+            return name
+    parts = [annotation.__supertype__] if isinstance(annotation, typing.NewType) else typing.get_args(annotation)
+    return next(filter(None, (recursive_alias_in(part, within) for part in parts)), None)
+
+
+def members_of(annotation: Any) -> list[tuple[Any, list[object]]]:
+    """Return the members of a union at any depth, or the type itself, each as :func:`resolved` returns it."""
+    annotation, notes = resolved(annotation)
+    if isinstance(annotation, types.UnionType):
+        return [(kind, notes + more) for member in typing.get_args(annotation) for kind, more in members_of(member)]
     return [(types.NoneType if annotation is None else annotation, notes)]
 
 
 def alternatives(annotation: Any) -> list[Any]:
     """Return the members of a union, or the type itself, with ``Annotated`` and similar wrappers removed."""
-    return [kind for kind, _ in _members(annotation)]
+    return [kind for kind, _ in members_of(annotation)]
 
 
 def notes_of(annotation: Any) -> list[object]:
     """Return the ``Annotated`` metadata of a type, which may be optional."""
-    members = [notes for kind, notes in _members(annotation) if kind is not types.NoneType]
-    return members[0] if len(members) == 1 else _unwrapped(annotation)[1]
-
-
-def resolved(annotation: Any) -> tuple[Any, list[object]]:
-    """Strip Annotated, Final, NewType and ``type`` aliases, and return the bare type and the Annotated metadata."""
-    notes: list[object] = []
-    while True:
-        if typing.get_origin(annotation) is typing.Annotated:
-            notes += annotation.__metadata__
-            annotation = annotation.__origin__
-        elif typing.get_origin(annotation) is typing.Final:
-            (annotation,) = typing.get_args(annotation)
-        elif hasattr(annotation, "__supertype__"):
-            annotation = annotation.__supertype__
-        elif type(annotation).__name__ == "TypeAliasType":
-            annotation = annotation.__value__
-        else:
-            return annotation, notes
+    members = [notes for kind, notes in members_of(annotation) if kind is not types.NoneType]
+    return members[0] if len(members) == 1 else resolved(annotation)[1]

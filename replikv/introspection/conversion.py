@@ -18,8 +18,8 @@ import typing
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from replikv.introspection.annotations import alternatives
-from replikv.introspection.fields import TIME_FORMS, InvalidValueError, class_of, fields_of, hints_of, library_of
+from replikv.introspection.annotations import alternatives, extra_items_of, hints_of
+from replikv.introspection.fields import TIME_FORMS, InvalidValueError, class_of, fields_of, library_of
 
 __all__ = [
     "convert",
@@ -44,7 +44,9 @@ _COLLECTIONS: Final[dict[Any, type]] = {
 
 _FORMS: Final = {bool: "true or false", **TIME_FORMS}
 
-_MAPPINGS: Final = (dict, collections.abc.Mapping, collections.abc.MutableMapping)
+_MAPPINGS: Final = (dict, frozendict, collections.abc.Mapping, collections.abc.MutableMapping)
+
+_STRUCTURES: Final = (dict, frozendict, list)
 
 _JSON_START: Final = re.compile(r'\s*(?:[\[{"]|(?:true|false|null|NaN|-?Infinity|[-+.\deE]+)\s*$)')
 
@@ -71,7 +73,9 @@ def interpretations(value: Any) -> Iterator[Any]:
 
 
 def structured(value: Any) -> Any:
-    """Return the dict or list that a string contains as JSON, and any other value as it is."""
+    """Return the dict or list that a string contains as JSON, a frozendict as a dict, and any other value as it is."""
+    if type(value) is frozendict:
+        return dict(value)
     if isinstance(value, str) and may_be_structured(value):
         *_, value = interpretations(value)
     return value
@@ -79,7 +83,7 @@ def structured(value: Any) -> Any:
 
 def may_be_structured(value: Any) -> bool:
     """Return False if :func:`structured` would return neither a dict nor a list. This parses nothing."""
-    return value.lstrip().startswith(("{", "[")) if isinstance(value, str) else isinstance(value, dict | list)
+    return value.lstrip().startswith(("{", "[")) if isinstance(value, str) else isinstance(value, _STRUCTURES)
 
 
 def first_accepted(accept: Callable[[Any], Any], value: Any) -> Any:
@@ -167,7 +171,8 @@ class _Member:
         self._kind: Any = typing.get_origin(annotation) or annotation
         self._arguments = typing.get_args(annotation)
         self._library = library_of(self._kind)
-        self._is_record = bool(self._library) or typing.is_typeddict(self._kind)
+        self._extra_items = extra_items_of(annotation)
+        self._is_record = bool(self._library) or typing.is_typeddict(self._kind) or self._extra_items is not None
         self._collection = _COLLECTIONS.get(self._kind) if isinstance(self._kind, type) else None
         has_own_rules = self._library in ("pydantic", "msgspec") and not forbids_extras(self._kind)
         self.checks_fields = self._is_record and not has_own_rules
@@ -184,6 +189,11 @@ class _Member:
         return {key: _Type(each) for key, each in entry_types(self._annotation).items()}
 
     @functools.cached_property
+    def _extra(self) -> _Type | None:
+        """The type of the entries that a TypedDict allows besides its own."""
+        return None if self._extra_items is None else _Type(self._extra_items)
+
+    @functools.cached_property
     def _parameters(self) -> dict[str, _Type]:
         if not self._library:
             return self._entries
@@ -194,17 +204,21 @@ class _Member:
         choices = self._arguments if self._kind is typing.Literal else self._kind
         return [(choice, choice.value if isinstance(choice, enum.Enum) else choice) for choice in choices]
 
+    def _type_of(self, name: object, declared: dict[str, _Type]) -> _Type | None:
+        return declared.get(name, self._extra) if isinstance(name, str) else None
+
     def _item_types(self, count: int) -> list[_Type]:
         is_fixed = self._kind is tuple and self._arguments and self._arguments[-1] is not Ellipsis
         return self.parts if is_fixed else self.parts[:1] * count
 
     def convert(self, value: Any) -> Any:
-        if isinstance(value, dict):
+        if isinstance(value, dict | frozendict):
             if self._is_record:
-                return self._record(value)
+                return self._record(dict(value))
             if self._kind in _MAPPINGS:
                 of_keys, of_values = self.parts
-                return {of_keys.convert(key): of_values.convert(item) for key, item in value.items()}
+                made = {of_keys.convert(key): of_values.convert(item) for key, item in value.items()}
+                return frozendict(made) if self._kind is frozendict else made
         elif self._collection and isinstance(value, list | tuple | set | frozenset):
             if len(item_types := self._item_types(len(value))) != len(value):
                 raise InvalidValueError(f"expected {len(item_types)} items")
@@ -221,7 +235,7 @@ class _Member:
             return convert(typing.Union[kind.__constraints__ or (kind.__bound__ or Any,)], value)  # noqa: UP007
         if isinstance(kind, str | typing.ForwardRef):
             raise InvalidValueError("the annotation cannot be resolved; define its types at module level")
-        if not isinstance(value, dict) and not self._collection and not self._library:
+        if not isinstance(value, dict | frozendict) and not self._collection and not self._library:
             with contextlib.suppress(ValueError, TypeError, LookupError, ArithmeticError):
                 return _atom(kind, value)
         raise InvalidValueError(f"expected {_FORMS.get(kind) or getattr(kind, '__name__', kind)}")
@@ -232,13 +246,13 @@ class _Member:
             return kind.model_validate(values)
         if self._library == "msgspec":
             return importlib.import_module("msgspec").convert(values, kind, strict=False)
-        if not self._library and (missing := kind.__required_keys__ - values.keys()):
+        if not self._library and (missing := self._kind.__required_keys__ - values.keys()):
             raise InvalidValueError("is missing", min(missing))
         parameters, converted = self._parameters, {}
         for name, value in values.items():
             try:
-                if name in parameters:
-                    converted[name] = parameters[name].convert(value)
+                if (known := self._type_of(name, parameters)) is not None:
+                    converted[name] = known.convert(value)
             except InvalidValueError as exc:
                 raise InvalidValueError.of(exc, name) from None
         return kind(**converted)
@@ -255,7 +269,7 @@ class _Member:
         found: list[tuple[str, ...]] = []
         if self.checks_fields or library_of(type(current)):
             for name, item in value.items():
-                if (known := self._entries.get(name)) is None:
+                if (known := self._type_of(name, self._entries)) is None:
                     found.append((str(name),))
                 elif inner := known.unknown_fields(item, getattr(current, name, None)):
                     found += [(str(name), *path) for path in inner]
@@ -278,7 +292,7 @@ def _atom(kind: Any, value: Any) -> Any:
         return float(value)
     if kind.__name__ == "SecretBytes":
         return kind(_atom(bytes, value))
-    if not isinstance(value, str) or kind is types.NoneType or issubclass(kind, dict):
+    if not isinstance(value, str) or kind is types.NoneType or issubclass(kind, dict | frozendict):
         raise TypeError
     if kind is bool:
         return _TRUTH[value.strip().lower()]
@@ -292,17 +306,10 @@ def parse_text(kind: Any, text: str) -> Any:
     return getattr(kind, "fromisoformat", kind)(text)
 
 
-def _typed_dict_hints(kind: Any) -> dict[str, Any]:
-    return {
-        name: typing.get_args(hint)[0] if typing.get_origin(hint) in (typing.Required, typing.NotRequired) else hint
-        for name, hint in hints_of(kind).items()
-    }
-
-
 def entry_types(kind: Any) -> dict[str, Any]:
     """Map the keys that a dict for a TypedDict or a settings class may have, including aliases, to their types."""
     if not library_of(kind):
-        return _typed_dict_hints(kind)
+        return hints_of(kind)
     return {key: one.annotation for name, one in fields_of(kind).items() for key in (name, one.argument)}
 
 

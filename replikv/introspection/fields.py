@@ -16,8 +16,10 @@ from typing import Any, Final, Literal, NamedTuple
 from replikv.errors import ConfigurationError
 from replikv.introspection.annotations import (
     alternatives,
-    annotations_of,
     evaluated,
+    extra_items_of,
+    hints_of,
+    is_typed_dict,
     is_unresolved,
     substituted,
     type_arguments,
@@ -31,7 +33,6 @@ __all__ = [
     "InvalidValueError",
     "class_of",
     "fields_of",
-    "hints_of",
     "holds_text",
     "internal",
     "is_secret",
@@ -134,7 +135,7 @@ class Field(NamedTuple):
         return self.annotation
 
 
-_PLAIN: Final = (bool, int, float, str, list, tuple, set, dict)
+_PLAIN: Final = (bool, int, float, str, list, tuple, set, dict, frozendict)
 
 
 def class_of(settings: object) -> Any:
@@ -169,16 +170,6 @@ def internal(kind: type, name: str) -> Any:
             " upgrade replikv, or use an earlier version of that library"
         )
     return value
-
-
-def hints_of(kind: Any) -> dict[str, Any]:
-    """Return the annotations of a class and its bases. Those that cannot be resolved are left as they are."""
-    origin, arguments = typing.get_origin(kind) or kind, type_arguments(kind)
-    return {
-        name: substituted(evaluated(annotation, base), arguments.get(base, {}))
-        for base in reversed(origin.__mro__)
-        for name, annotation in annotations_of(base).items()
-    }
 
 
 def fields_of(kind: Any, *, settable_only: bool = True) -> dict[str, Field]:
@@ -228,17 +219,19 @@ def _fields(kind: Any) -> Iterator[tuple[str, Field]]:
 def _pydantic_field(name: str, info: Any, annotation: Any) -> Field:
     choices = getattr(info.validation_alias, "choices", [info.validation_alias])
     argument = next((choice for choice in choices if isinstance(choice, str)), name)
-    factory = None if getattr(info, "default_factory_takes_validated_data", False) else info.default_factory
-    return _with_default(Field(annotation, argument, info.repr, MISSING, info), info.default, _undefined(), factory)
+    return _with_pydantic_default(Field(annotation, argument, info.repr, MISSING, info), info)
 
 
 def _private_attributes(kind: Any) -> Iterator[tuple[str, Field]]:
     for name, one in internal(kind, "__private_attributes__").items():
-        yield name, _with_default(Field(Any, name, settable=False), one.default, _undefined(), one.default_factory)
+        yield name, _with_pydantic_default(Field(Any, name, settable=False), one)
 
 
-def _undefined() -> object:
-    return importlib.import_module("pydantic_core").PydanticUndefined
+def _with_pydantic_default(field: Field, declaration: Any) -> Field:
+    factory = None if declaration.default_factory_takes_validated_data else declaration.default_factory
+    return _with_default(
+        field, declaration.default, importlib.import_module("pydantic_core").PydanticUndefined, factory
+    )
 
 
 def _with_default(field: Field, value: Any, nothing: object, factory: Any = None) -> Field:
@@ -246,7 +239,7 @@ def _with_default(field: Field, value: Any, nothing: object, factory: Any = None
         value, factory = nothing, None if getattr(value, "takes_self", False) else value.factory
     if value is not nothing:
         return field._replace(default=value)
-    if factory in (list, dict, set):  # any other factory may have side effects
+    if factory in (list, dict, frozendict, set):  # any other factory may have side effects
         return field._replace(default=factory())
     return field._replace(factory=factory if callable(factory) else None)
 
@@ -306,6 +299,8 @@ def _parts_of(annotation: Any) -> list[Any]:
         parts += [field.annotation for field in fields_of(annotation).values()]
     elif getattr(kind, "__pydantic_root_model__", False):
         parts.append(evaluated(kind.model_fields["root"].annotation, kind))
-    elif hasattr(kind, "__required_keys__") or hasattr(kind, "_fields"):  # a TypedDict or a NamedTuple
+    elif is_typed_dict(kind) or hasattr(kind, "_fields"):  # or a NamedTuple
         parts += hints_of(annotation).values()
+        if (extra := extra_items_of(annotation)) is not None:
+            parts.append(extra)
     return parts

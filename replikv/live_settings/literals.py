@@ -7,7 +7,7 @@ import types
 import typing
 from typing import Any, Final
 
-from replikv.introspection.annotations import alternatives
+from replikv.introspection.annotations import alternatives, extra_items_of, is_typed_dict
 from replikv.introspection.conversion import entry_types
 from replikv.introspection.fields import library_of
 
@@ -63,8 +63,10 @@ def _type_at(members: list[Any], position: Any) -> Any:
     """Return the type of a container's item, given its index or key."""
     for member in members:
         kind, arguments = typing.get_origin(member) or member, typing.get_args(member)
-        if library_of(kind) or typing.is_typeddict(kind):
+        if library_of(kind) or is_typed_dict(kind):
             known: dict[Any, Any] = entry_types(member)
+            if (extra := extra_items_of(member)) is not None:
+                known.setdefault(position, extra)
         elif kind is tuple and Ellipsis not in arguments:
             known = dict(enumerate(arguments))
         elif arguments and kind is not typing.Literal:

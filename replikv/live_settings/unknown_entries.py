@@ -12,9 +12,9 @@ import typing
 from collections.abc import Iterator
 from typing import Any, Literal, NamedTuple
 
-from replikv.introspection.annotations import alternatives, evaluated
+from replikv.introspection.annotations import alternatives, evaluated, extra_items_of, hints_of, is_typed_dict
 from replikv.introspection.conversion import entry_types, structured
-from replikv.introspection.fields import MISSING, fields_of, hints_of, is_secret_class, library_of, types_in
+from replikv.introspection.fields import MISSING, fields_of, is_secret_class, library_of, types_in
 
 __all__ = ["UnknownEntry", "may_have_fields", "unknown_entries"]
 
@@ -69,17 +69,16 @@ def _find(types: list[Any], values: list[Any], path: tuple[str, ...], *, is_in_i
     records = [_Record(each, is_in_item=is_in_item) for each in members if _is_record(each)]
     for record, rows in _by_class(records, dicts).items():
         for name in sorted(set[Any]().union(*rows), key=str):
-            if name not in record.entries:
+            if (inner := record.type_of(name)) is None:
                 having = [row for row in rows if name in row]
                 yield UnknownEntry(path, name, record.kind, having, is_in_item, record.keeps_extras)
-            elif may_have_fields(inner := record.entries[name]):
+            elif may_have_fields(inner):
                 items = [row[name] for row in rows if name in row]
                 yield from _find([inner], items, (*path, name), is_in_item=is_in_item)
 
 
 def _is_record(kind: Any) -> bool:
-    # ``typing.is_typeddict`` does not recognize the TypedDict of typing_extensions, which pydantic asks for.
-    return bool(library_of(kind)) or hasattr(typing.get_origin(kind) or kind, "__required_keys__")
+    return bool(library_of(kind)) or is_typed_dict(kind)
 
 
 def _members(annotation: Any) -> Iterator[Any]:
@@ -104,6 +103,7 @@ class _Record:
         takes_names = not is_in_item or config.get("populate_by_name") or config.get("validate_by_name")
         self._required = [{name} for name in getattr(origin, "__required_keys__", ())]
         self.keeps_extras = config.get("extra") == "allow"
+        self._extra = extra_items_of(kind)
         self.entries: dict[Any, Any] = entry_types(kind)
         """Maps each name that a dict may have to its type."""
         if library_of(kind):
@@ -126,13 +126,17 @@ class _Record:
         if (struct := getattr(origin, "__struct_config__", None)) and struct.tag_field:
             self.entries[struct.tag_field], self._tags[struct.tag_field] = Any, [struct.tag]
 
+    def type_of(self, name: Any) -> Any:
+        """Return the type of an entry, or None if the class does not declare it."""
+        return self.entries.get(name, self._extra)
+
     def misfit(self, row: dict[Any, Any]) -> tuple[bool, bool, int]:
         """Return a measure of how badly a dict fits this class."""
         has_other_tag = any(name in row and row[name] not in tags for name, tags in self._tags.items())
         return (
             has_other_tag,
             any(names.isdisjoint(row) for names in self._required),
-            len(row.keys() - self.entries.keys()),
+            len(row.keys() - self.entries.keys()) if self._extra is None else 0,
         )
 
 

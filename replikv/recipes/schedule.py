@@ -12,6 +12,7 @@ from typing import Any
 import trio
 
 from replikv import Cluster, ConfigurationError
+from replikv.introspection.annotations import signature_of
 from replikv.recipes.arguments import check_seconds
 from replikv.recipes.jobs.job import CutOff, Job, Missed
 from replikv.recipes.jobs.manual import traced, unfenced_run
@@ -334,7 +335,7 @@ def _takes_run(function: object) -> bool:
     """Return whether the function expects a Run argument. Raise ConfigurationError if it cannot be used as a job."""
     if callable(function) and not inspect.isgeneratorfunction(function) and not inspect.isasyncgenfunction(function):
         try:
-            signature = inspect.signature(function)
+            signature = signature_of(function)
         except ValueError:  # some C functions have no signature
             return False
         for count in (1, 0) if list(signature.parameters)[:1] == ["run"] else (0, 1):

@@ -8,7 +8,6 @@ leader that loses its key raises LeaseExpiredError.
 """
 
 import contextlib
-import inspect
 from collections.abc import AsyncGenerator, Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -21,6 +20,7 @@ from replikv.errors import (
     OutcomeUnknownError,
     UnavailableError,
 )
+from replikv.introspection.annotations import signature_of
 from replikv.process.logs import get_logger
 from replikv.store.contenders import Contenders
 from replikv.store.leases import Lease
@@ -87,7 +87,7 @@ class LeadershipRound[T]:
         """
         call = self._function
         try:
-            inspect.signature(call).bind()
+            signature_of(call).bind()
         except TypeError:
             call = partial(call, leadership)
         try:

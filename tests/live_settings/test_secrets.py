@@ -42,7 +42,18 @@ class Broken(TypedDict):
     login: Undefined  # noqa: F821
 
 
+class Tokens(TypedDict, extra_items=SecretStr):
+    count: int
+
+
+class MoreTokens(Tokens):
+    pass
+
+
 SECRET = [
+    Tokens,
+    MoreTokens,
+    frozendict[str, SecretStr],
     list[Server],
     Hidden[str],
     Many[SecretStr],

@@ -161,7 +161,8 @@ CLASSES: list[type] = [value for value in CONTRACTS.values() if isinstance(value
 
 
 def methods(contract: type) -> Iterator[tuple[str, Callable[..., Any]]]:
-    return ((name, value) for name, value in vars(contract).items() if inspect.isfunction(value))
+    functions = ((name, value) for name, value in vars(contract).items() if inspect.isfunction(value))
+    return ((name, value) for name, value in functions if value is not contract.__annotate__)
 
 
 def breaches(promised: inspect.Signature, kept: inspect.Signature) -> list[str]:

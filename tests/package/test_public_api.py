@@ -162,6 +162,8 @@ def test_recipes_import_only_public_names(module: str) -> None:
     """
     own = {name for name in imports_of(module) if name.split(".")[0] == "replikv"}
     own -= {
+        "replikv.introspection.annotations",
+        "replikv.introspection.annotations.signature_of",
         "replikv.process.logs",
         "replikv.process.logs.get_logger",
         "replikv.process.expiring",

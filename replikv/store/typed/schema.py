@@ -18,7 +18,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from replikv.errors import ConfigurationError, SchemaError, ValueTooLargeError
-from replikv.introspection.annotations import resolved
+from replikv.introspection.annotations import hints_of, members_of, recursive_alias_in, resolved, signature_of
 from replikv.introspection.fields import is_secret_class
 from replikv.introspection.texts import NO_SECRETS, is_ip_pair, is_stored_as_text
 from replikv.masking import HIDDEN, error_text
@@ -214,7 +214,14 @@ class _Shapes:
 
     def shape_of(self, annotation: Any, where: str) -> Shape:
         """Return the shape for an annotation, or raise a ConfigurationError that names the location ``where``."""
-        annotation, notes = resolved(annotation)
+        return self._shape(*resolved(annotation), where)
+
+    def _shape(self, annotation: Any, notes: list[object], where: str) -> Shape:
+        if isinstance(annotation, str | typing.ForwardRef):
+            raise ConfigurationError(
+                f"{where}: the annotation cannot be read; define its types at module level, and import them outside of"
+                " TYPE_CHECKING"
+            )
         if zones := [note for note in notes if isinstance(note, datetime.tzinfo)]:
             if annotation is not datetime.datetime or len(zones) > 1:
                 raise ConfigurationError(f"{where}: annotate a datetime with one time zone: Annotated[datetime, zone]")
@@ -231,10 +238,10 @@ class _Shapes:
         origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
         if origin is typing.Literal:
             return _literal(arguments, where)
-        if origin is typing.Union or origin is types.UnionType:
-            return self._union(arguments, where)
+        if origin is types.UnionType:
+            return self._union(annotation, where)
         kind = origin or annotation
-        if kind in {list, set, frozenset, dict, tuple}:
+        if kind in {list, set, frozenset, dict, frozendict, tuple}:
             shape = self._container(kind, arguments, where)
             if isinstance(shape, ContainerShape):
                 shape.items_max = self._value_bytes_max
@@ -247,11 +254,11 @@ class _Shapes:
         if kind is tuple and arguments and arguments[-1:] != (Ellipsis,):
             return TupleShape([self.shape_of(argument, where) for argument in arguments])
         items = [self.shape_of(argument, where) for argument in arguments if argument is not Ellipsis]
-        if kind is dict:
+        if kind is dict or kind is frozendict:
             key, value = items or [self.shape_of(Any, where)] * 2
             if not (key.hashed or isinstance(key, AnyShape)):
                 raise ConfigurationError(f"{where}: a {key.description} cannot be a key in a stored dict")
-            return DictShape(key, value)
+            return DictShape(key, value, kind)
         item = items[0] if items else self.shape_of(Any, where)
         if kind is list:
             return ListShape(item)
@@ -261,8 +268,9 @@ class _Shapes:
             raise ConfigurationError(f"{where}: specify the item type, as in {kind.__name__}[str]")
         return SetShape(item, kind)
 
-    def _union(self, arguments: tuple[Any, ...], where: str) -> Shape:
-        shapes = [self.shape_of(argument, where) for argument in arguments]
+    def _union(self, union: Any, where: str) -> Shape:
+        members = members_of(union)  # aliases may repeat a member
+        shapes = [self._shape(*member, where) for at, member in enumerate(members) if member not in members[:at]]
         if any(isinstance(shape, AnyShape) for shape in shapes):
             return AnyShape()
         if is_ip_pair(texts := [kind for shape in shapes if isinstance(shape, TextShape) for kind in shape.classes]):
@@ -286,6 +294,11 @@ class _Shapes:
             shape = self._records[record_class] = RecordShape(record_class, ignore_unknown=self._ignore_unknown)
             name = record_class.__qualname__
             for field, (argument, annotation, required) in _fields_of(record_class).items():
+                if alias := recursive_alias_in(annotation):
+                    raise ConfigurationError(
+                        f"{name}.{field}: the alias {alias} refers to itself, so it cannot be stored: use Any for"
+                        " nested plain data, or a class that has a field of its own type"
+                    )
                 field_shape = self.shape_of(annotation, f"{name}.{field}")
                 shape.fields[field] = FieldShape(field, argument, field_shape, required)
         return shape
@@ -297,11 +310,7 @@ def _fields_of(record_class: type) -> dict[str, tuple[str, Any, bool]]:
     Raises ConfigurationError if the class cannot be constructed from its annotated fields.
     """
     name = record_class.__qualname__
-    try:
-        hints = typing.get_type_hints(record_class, include_extras=True)
-        parameters = dict(inspect.signature(record_class).parameters)
-    except Exception as exc:  # a name in an annotation cannot be resolved
-        raise ConfigurationError(f"the annotations of {name} cannot be read: {exc}; define it at module level") from exc
+    hints, parameters = hints_of(record_class), dict(signature_of(record_class).parameters)
     if "__attrs_attrs__" in vars(record_class):
         attributes: Any = vars(record_class)["__attrs_attrs__"]
         arguments = {one.name: one.alias for one in attributes if one.init}

@@ -74,7 +74,7 @@ def describe(found: object) -> str:
         return repr(found)
     if type(found) in {int, float, str, bytes}:
         return f"{kind} {short_repr(without_passwords(found) if type(found) is str else found)}"
-    if type(found) in {list, tuple, dict, set, frozenset}:
+    if type(found) in {list, tuple, dict, frozendict, set, frozenset}:
         return f"{kind} of {len(found)}"  # type: ignore[arg-type]  # a container
     return kind
 
@@ -418,23 +418,24 @@ class SetShape(ContainerShape):
 
 
 class DictShape(ContainerShape):
-    """A dict with one key type and one value type."""
+    """A dict or frozendict with one key type and one value type. Both are stored as a dict."""
 
-    kinds = frozenset({dict})
-
-    def __init__(self, key: Shape, value: Shape) -> None:
+    def __init__(self, key: Shape, value: Shape, kind: type) -> None:
         self._key = key
         self._value = value
-        self.description = "dict"
+        self._kind = kind
+        self.kinds = frozenset({dict, kind})  # an upgrade may supply the field's own type
+        self.description = kind.__qualname__
 
     def _accepts(self, value: Any) -> bool:
-        return type(value) is dict
+        return type(value) is self._kind
 
     def _to_plain(self, value: Any) -> Any:
         return self._each(value, self._key.encode, self._value.encode)
 
     def _from_plain(self, plain: Any) -> Any:
-        return self._each(plain, self._key.decode, self._value.decode)
+        made = self._each(plain, self._key.decode, self._value.decode)
+        return made if self._kind is dict else self._kind(made)
 
     def _each(self, value: Any, of_key: Callable[[Any], Any], of_value: Callable[[Any], Any]) -> dict[Any, Any]:
         made = {}

@@ -90,9 +90,6 @@ OTHERS = [
     (HttpUrl, st.text("ab/?é").map(lambda path: url(f"https://example.org/{path}"))),
 ]
 
-MSGSPEC_CONVERTS_KEYS = Path("a") in msgspec.convert({"a": 1}, dict[Path, int], dec_hook=lambda kind, text: kind(text))
-"""Older versions, including 0.20, do not call the hook for a dict's keys."""
-
 
 @st.composite
 def field_types(draw, class_with, depth=3):
@@ -110,19 +107,14 @@ def field_types(draw, class_with, depth=3):
         (set[key], st.sets(keys, max_size=3)),
         (frozenset[key], st.frozensets(keys, max_size=3)),
         (nested, items.map(lambda value: nested(field=value))),
+        (dict[key, item], st.dictionaries(keys, items, max_size=3)),
     ]
-    if class_with is not struct_with or MSGSPEC_CONVERTS_KEYS or key not in (Path, ipaddress.IPv6Address):
-        choices.append((dict[key, item], st.dictionaries(keys, items, max_size=3)))
     return draw(st.sampled_from(choices))
 
 
-def test_a_struct_with_paths_as_keys_is_refused_if_msgspec_would_return_text():
+def test_a_struct_may_have_paths_as_keys():
     record = struct_with(dict[Path, int])({Path("a"): 1})
-    if MSGSPEC_CONVERTS_KEYS:
-        assert record == read(type(record), stored(record))
-    else:
-        with pytest.raises(SchemaError, match="would be read back as a different value"):
-            stored(record)
+    assert record == read(type(record), stored(record))
 
 
 @pytest.mark.fast_cases(first=1)

@@ -34,7 +34,7 @@ class Level(enum.IntEnum):
     HIGH = 2
 
 
-class Rights(enum.Flag, boundary=enum.STRICT):  # not the default in early versions of Python 3.11
+class Rights(enum.Flag):
     READ = 1
     WRITE = 2
 
@@ -485,17 +485,11 @@ def test_a_class_that_cannot_be_stored_is_refused(record_class: Any, reason: str
 
 
 def test_unresolvable_annotations_are_rejected() -> None:
-    """The annotation refers to a name that is local to the function that defines the class."""
-
     @dataclasses.dataclass
     class Local:
-        inner: Inner
+        inner: list[Undefined]  # noqa: F821
 
-    @dataclasses.dataclass
-    class Inner:
-        name: str
-
-    with pytest.raises(ConfigurationError, match=r"the annotations of .*Local cannot be read: name 'Inner'"):
+    with pytest.raises(ConfigurationError, match=r"Local\.inner: the annotation cannot be read"):
         schema(Local)
 
 
