@@ -13,7 +13,9 @@ from typing import Any, Final
 from replikv.introspection.conversion import convert, first_accepted
 from replikv.introspection.fields import MISSING, Field, InvalidValueError, internal, library_of
 from replikv.live_settings.objects import copied, copied_objects, lacks, same, update_in_place
+from replikv.live_settings.private_attributes import PrivateAttributes
 from replikv.live_settings.templates import Template, Version
+from replikv.live_settings.tracing import trace
 
 __all__ = ["Model"]
 
@@ -42,6 +44,7 @@ class Model(Template):
         # For the value at ``bind`` of a contextual field: whether each of its validators accepts its own result.
         self._repeatable: dict[tuple[str, int], bool] = {}
         self._uses_copy: bool | None = None
+        self._private: PrivateAttributes | None = None
         self._definitions: list[Any] = []
         self._config: Any = {}
         schema = internal(self._class, "__pydantic_core_schema__")
@@ -117,6 +120,10 @@ class Model(Template):
     def _find_derived(self, declared: Mapping[str, Field]) -> None:
         """Leave the defaults out of the input, so that an input validator does not mistake them for given values."""
         self._complete(self._values, {})  # settles ``_uses_copy``
+        if self._is_model:
+            self._private = PrivateAttributes(
+                self._original, partial(trace, partial(self._run_hooks, inputs={}), self._original)
+            )
         given = getattr(self._original, "model_fields_set", ())
         for name, field in self._fields.items():
             if self._has_input_validators and same(field.default, self._values[name]):
@@ -138,6 +145,14 @@ class Model(Template):
     # -- converting fields ---------------------------------------------------------------------------------------------
 
     def _validate(
+        self, values: dict[str, Any], inputs: Mapping[str, Any], changed: Collection[str], previous: Version | None
+    ) -> dict[str, Any]:
+        values = self._validate_fields(values, inputs, changed, previous)
+        if (private := self._private) is None or not private.initial:
+            return values
+        return values | (private.recomputed(self._assemble(values), previous.values) if previous else private.initial)
+
+    def _validate_fields(
         self, values: dict[str, Any], inputs: Mapping[str, Any], changed: Collection[str], previous: Version | None
     ) -> dict[str, Any]:
         frozen: dict[str, Any] = {}

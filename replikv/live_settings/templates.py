@@ -5,7 +5,8 @@ A version differs from the previous one only where it has to:
 1. A value is converted and validated once, when it changes. The other fields are carried over as they are, so it does
    not matter if they have become invalid since, or if their conversion cannot be repeated.
 2. The class's hooks (see ``tracing.py``) run again only if they access a field that has changed.
-3. ``__init__`` is not called, so default factories do not run again and the environment is not read again.
+3. ``__init__`` is not called, so the environment is not read again, and a default factory runs again only if it reads
+   the fields.
 
 The hooks always start from the values at ``bind`` plus the stored values, never from their own earlier results. The
 outcome therefore does not depend on the order of the changes, and is the same in a process that starts later.
@@ -52,7 +53,7 @@ class Version(NamedTuple):
     """The plain data for the fields that are set. For a nested object, this is usually a dict. Versions share
     this data, so the application's code must only ever receive a copy."""
     values: Mapping[str, Any]
-    """The value of every field after conversion, before the hooks ran."""
+    """The value of every field after conversion, and of each private attribute computed from them, before the hooks."""
     nested: Mapping[str, Version]
     trace: Trace
     expected: Mapping[str, Expected] = {}

@@ -106,7 +106,7 @@ def assigned_by(kind: type) -> set[str]:
     ]
     found = set()
     for code in (each.__code__ for each in methods if isinstance(each, types.FunctionType)):
-        # Since Python 3.14, a class also has an ``__annotate__`` function, whose constants name all of its fields.
+        # A class also has an ``__annotate__`` function, whose constants name all of its fields.
         is_generated = code.co_filename.startswith(("<string>", "<attrs")) or code.co_name == "__annotate__"
         if not is_generated:
             found |= {name for name, is_stored in _attributes_of_self(code) if is_stored}

@@ -1,0 +1,129 @@
+"""A pydantic private attribute whose default factory reads the fields follows them."""
+
+import json
+import threading
+
+import pytest
+from pydantic import BaseModel, PrivateAttr, create_model
+
+from replikv import Cluster, SchemaError
+from replikv.testing import override
+
+
+@pytest.fixture
+async def cluster(autojump_clock):
+    async with Cluster("a") as cluster:
+        yield cluster
+
+
+class Pool:
+    def __init__(self, host):
+        if host == "unknown":
+            raise ValueError("no such host")
+        self.host = host
+
+
+class Upstream(BaseModel, frozen=True):
+    host: str = "old"
+    port: int = 80
+    tls: bool = False
+    _scheme: str = PrivateAttr("http")
+    _url: str = PrivateAttr(default_factory=lambda data: f"{data['_scheme']}://{data['host']}/")
+    _health: str = PrivateAttr(default_factory=lambda data: data["_url"] + "health")
+    _pool: Pool = PrivateAttr(default_factory=lambda data: Pool(data["host"]))
+    _port: int | None = PrivateAttr(default_factory=lambda data: data["port"] if data["tls"] else None)
+    _lock: object = PrivateAttr(default_factory=lambda _: threading.Lock())
+    _label: str = ""
+
+    def model_post_init(self, context):
+        self._label = f"{self._url}:{self.port}"
+
+
+async def test_the_attributes_are_those_of_a_new_object(cluster):
+    upstream, values = cluster.bind("s/", Upstream()), {}
+    for name, value in [("host", "new"), ("port", 1), ("tls", True), ("port", 2), ("host", None), ("tls", None)]:
+        await (cluster.store.delete(f"s/{name}") if value is None else cluster.store.put(f"s/{name}", value))
+        values[name] = value
+        new = Upstream(**{name: value for name, value in values.items() if value is not None})
+        for attribute in ("_url", "_health", "_port", "_label"):
+            assert getattr(new, attribute) == getattr(upstream, attribute)
+        assert new.host == upstream._pool.host
+    assert [] == cluster.doctor()
+
+
+async def test_an_object_is_kept_unless_its_factory_reads_the_changed_field(cluster):
+    upstream = Upstream()
+    pool, lock = upstream._pool, upstream._lock
+    cluster.bind("s/", upstream)
+    await cluster.store.put("s/port", 1)
+    assert upstream._pool is pool
+    await cluster.store.put("s/host", "new")
+    assert (pool := upstream._pool).host == "new"
+    await cluster.store.put("s/port", 2)
+    assert (upstream._pool, upstream._lock) == (pool, lock)
+
+
+async def test_a_value_that_the_factory_rejects_is_refused(cluster):
+    upstream = cluster.bind("s/", Upstream())
+    with pytest.raises(SchemaError, match="no such host"):
+        await cluster.store.put("s/host", "unknown")
+    assert "http://old/" == upstream._url
+
+
+@pytest.mark.parametrize(
+    "factory",
+    [
+        json.dumps,
+        lambda data: f"{data}",
+        lambda data: data,
+        lambda data: data | {"more": 1},
+        lambda data: data.get("host"),
+        lambda data: "{host}".format(**data),
+        lambda data: lambda: data["host"],
+    ],
+)
+async def test_a_factory_gets_a_dict_that_it_may_use_in_any_way(cluster, factory):
+    class Model(BaseModel):
+        host: str = "old"
+        _made: object = PrivateAttr(default_factory=lambda data: factory(data))
+
+    def result(model):
+        return model._made() if callable(model._made) else model._made
+
+    model = cluster.bind("s/", Model())
+    await cluster.store.put("s/host", "new")
+    assert repr(result(Model(host="new"))) == repr(result(model))
+
+
+async def test_a_hook_starts_from_the_factorys_result(cluster):
+    class Model(BaseModel):
+        host: str = "old"
+        port: int = 80
+        _url: str = PrivateAttr(default_factory=lambda data: data["host"])
+        _hosts: list = PrivateAttr(default_factory=lambda data: [data["host"]])
+
+        def model_post_init(self, context):
+            self._url += f":{self.port}"
+            self._hosts.append(self.port)
+
+    model = cluster.bind("s/", Model())
+    await cluster.store.put("s/port", 1)
+    assert ("old:1", ["old", 1]) == (model._url, model._hosts)
+    await cluster.store.put("s/host", "new")
+    assert ("new:1", ["new", 1]) == (model._url, model._hosts)
+    assert [] == cluster.doctor()
+
+
+@pytest.mark.parametrize("initial", [Upstream(), None])
+async def test_a_nested_model_follows_its_fields(cluster, initial):
+    shop = cluster.bind("s/", create_model("Shop", upstream=Upstream | None)(upstream=initial))
+    for host in ("first", "second"):
+        await cluster.store.put("s/upstream/host", host)
+        assert f"http://{host}/health" == shop.upstream._health
+
+
+def test_an_override_recomputes_them():
+    upstream = Upstream()
+    with override(upstream, host="test"):
+        assert "http://test/" == upstream._url
+    assert "http://old/" == upstream._url
