@@ -148,12 +148,20 @@ def is_in_environment(binding: Binding, one: BoundField) -> bool:
     config = getattr(binding.settings, "model_config", {})
     if "env_prefix" not in config:
         return False
-    top = binding.fields[binding.key_of(one.path[:1])].field
-    aliases = getattr(top.declaration.validation_alias, "choices", [top.argument])
-    roots = [*(each for each in aliases if isinstance(each, str)), config["env_prefix"] + one.path[0]]
+    roots = list(_variables_of(one.path[0], binding.fields[binding.key_of(one.path[:1])].field.declaration, config))
     delimiter = config.get("env_nested_delimiter") or "__"
     names = {delimiter.join((root, *one.path[1:length])) for root in roots for length in range(1, len(one.path) + 1)}
     return not {name.lower() for name in names}.isdisjoint(name.lower() for name in os.environ)
+
+
+def _variables_of(name: str, declaration: Any, config: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the environment variables from which pydantic-settings reads a top-level field."""
+    prefix, target = config["env_prefix"], config["env_prefix_target"]
+    alias = declaration.validation_alias if config.get("validate_by_alias") is not False else None
+    for choice in getattr(alias, "choices", [alias]) if alias else ():
+        yield ("" if target == "variable" else prefix) + getattr(choice, "path", [choice])[0]
+    if not alias or config.get("validate_by_name") or config.get("populate_by_name"):
+        yield ("" if target == "alias" else prefix) + name
 
 
 def displayed(value: Any, depth: int = DEPTH_MAX, *, is_masked: bool = True) -> Any:

@@ -5,6 +5,7 @@ import datetime
 import decimal
 import enum
 import ipaddress
+import itertools
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -153,3 +154,22 @@ async def test_rejected_values_and_errors_are_given_per_field(cluster):
     for wrong in ({}, {"s/w": {"reset": True}}, {"s/x": "1"}, {"s/x": {"text": 1}}):
         with pytest.raises(ConfigurationError):
             await peer.change_settings(wrong)
+
+
+@pytest.mark.parametrize("by_name", [False, True])
+@pytest.mark.parametrize("target", ["variable", "alias", "all"])
+async def test_the_source_is_the_environment_only_if_the_class_reads_the_variable(
+    cluster, monkeypatch, target, by_name
+):
+    class Shop(BaseSettings, env_prefix="SHOP_", env_prefix_target=target, validate_by_name=by_name):
+        plain: int = 0
+        named: int = Field(0, validation_alias="ALIAS")
+        either: int = Field(0, validation_alias=pydantic.AliasChoices("FIRST", "SECOND"))
+
+    for number, (prefix, name) in enumerate(itertools.product(["", "SHOP_"], ["PLAIN", "NAMED", "ALIAS", "SECOND"])):
+        with monkeypatch.context() as patch:
+            patch.setenv(prefix + name, "5")
+            shop = cluster.bind(f"s/{number}/", Shop())
+            found = await Operations(cluster, None).settings()
+        sources = {row["name"]: row["source"] for row in found if row["key"].startswith(f"s/{number}/")}
+        assert {field: "environment" if value else "default" for field, value in shop} == sources
