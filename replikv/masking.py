@@ -3,13 +3,15 @@
 Whatever stores, shows or logs the text of an application's exception passes it through :func:`error_text`.
 """
 
+import collections
 import contextlib
 import functools
 import json
 import re
 import traceback
+import types
 import urllib.parse
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final, Protocol
 
 from replikv.introspection.conversion import interpretations, may_be_json
@@ -54,6 +56,11 @@ _GROUP_MARGIN: Final = re.compile(r"\n( {2,24}\| )")  # a traceback shows ten le
 
 _TOKEN: Final = re.compile(r"[A-Za-z0-9_.~+/=-]*")
 """The usual form of a key, of which a table may have thousands. Only a URL escapes any of these characters."""
+
+_COLLECTIONS: Final = (list, tuple, set, frozenset, collections.deque)
+
+_DICTS: Final = (dict, frozendict, types.MappingProxyType, collections.ChainMap, collections.UserDict)
+"""The mappings that are searched in any field. Another one, such as a store, may run any code when it is iterated."""
 
 type _KeyTest = Callable[[Any, Any], bool] | None
 
@@ -102,11 +109,12 @@ def without_passwords(text: str) -> str:
 
 def holds_secret(value: Any) -> bool:
     """Return whether a value is or contains a secret, whatever its field's annotation says."""
-    if type(value) in (dict, list, tuple, set, frozenset):
-        return any(map(holds_secret, [*value, *value.values()] if type(value) is dict else value))
+    if type(value) in ATOMS:
+        return False
     if library_of(type(value)):
         return any(not f.shown or holds_secret(getattr(value, n, None)) for n, f in fields_of(value.__class__).items())
-    return type(value) not in ATOMS and is_secret(type(value))
+    items = [*value, *value.values()] if isinstance(value, _DICTS) else value if isinstance(value, _COLLECTIONS) else ()
+    return any(map(holds_secret, items)) or is_secret(type(value))
 
 
 def _is_short(secret: str) -> bool:
@@ -130,8 +138,8 @@ def texts_of(value: Any, *, keys: bool = False) -> Iterator[str]:
             yield value
             return
         *_, value = interpretations(value)
-    if isinstance(value, dict | list | tuple | set | frozenset):
-        for item in [*value.values(), *(value if keys else ())] if isinstance(value, dict) else value:
+    if isinstance(value, (*_COLLECTIONS, Mapping)):
+        for item in [*value.values(), *(value if keys else ())] if isinstance(value, Mapping) else value:
             yield from texts_of(item, keys=keys)
     elif isinstance(value, bytes):
         yield repr(value)[2:-1]
@@ -228,14 +236,14 @@ def _add_parts(secrets: Iterable[Any], found: set[str], is_secret_key: _KeyTest)
             found.update(texts_of(value) if may_be_json(value) else (value, value.strip()))
         elif hasattr(value, "get_secret_value"):
             _add_parts([value.get_secret_value()], found, None)
-        elif isinstance(value, dict):
-            keys = [key for key, item in [*value.items()] if is_secret_key is None or is_secret_key(key, item)]
-            _add_parts([*value.values(), *keys], found, is_secret_key)
-        elif isinstance(value, list | tuple | set | frozenset):
-            _add_parts(list(value), found, is_secret_key)
         elif library_of(type(value)):
             for name, is_shown in _secret_fields(value.__class__):
                 _add_parts([getattr(value, name, None)], found, is_secret_key if is_shown else None)
+        elif isinstance(value, Mapping):
+            keys = [key for key, item in [*value.items()] if is_secret_key is None or is_secret_key(key, item)]
+            _add_parts([*value.values(), *keys], found, is_secret_key)
+        elif isinstance(value, _COLLECTIONS):
+            _add_parts(list(value), found, is_secret_key)
         elif isinstance(value, bytes):
             found.update(texts_of([value, value.decode(errors="replace")]))
         elif value is not None and not isinstance(value, bool):

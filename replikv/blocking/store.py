@@ -146,10 +146,10 @@ class Store(LocalReads[replikv.Store, Any]):
     """The replicated map, sorted by key and identical on every peer. Available as ``cluster.store``.
 
     Keys are strings, including the empty string. A member of a string enum can be used wherever a key is expected.
-    Values are plain data: None, bool, int, float, str, bytes, list, dict, tuple (read back as a list), set, datetime,
-    date, Decimal and UUID. Values are encoded on write and decoded for each reader, so mutating an object after writing
-    or reading it never affects a replica. The map's *revision* increases by one with each command that changes
-    something.
+    Values are plain data: None, bool, int, float, str, bytes, list, dict, set, datetime, date, Decimal and UUID. A
+    tuple is read back as a list, and a frozendict as a dict. Values are encoded on write and decoded for each reader,
+    so mutating an object after writing or reading it never affects a replica. The map's *revision* increases by one
+    with each command that changes something.
 
     A store belongs to its cluster, and so do the scopes, typed maps and recipes that you create from it. They can be
     module globals: you can create them before the cluster starts, and they keep working after it restarts.
@@ -934,9 +934,9 @@ class TypedStore[T](LocalReads[replikv.TypedStore[T], T]):
     - None, bool, int, float, str, bytes, datetime, date, Decimal and UUID are stored unchanged, and the value must have
       exactly that type. As an exception, a float field accepts an int that a float can represent exactly.
     - time, timedelta, Path, ZoneInfo, the ``ipaddress`` classes and pydantic's URLs are stored as str. A time may have
-      a UTC offset, but not a named zone. In a Struct, using such a type for dict keys may need the latest msgspec.
+      a UTC offset, but not a named zone.
     - An enum or ``Literal`` is stored as its value.
-    - ``list[T]`` and ``dict[K, V]`` are stored as a list and a dict, and tuples are stored as lists.
+    - ``list[T]`` and tuples are stored as a list, and ``dict[K, V]`` and ``frozendict[K, V]`` as a dict.
     - ``set[T]`` and ``frozenset[T]`` are stored as a set, or as a sorted list if ``T`` is a class with fields.
     - A nested dataclass or attrs class is stored as a dict of its fields, and has no schema version of its own. A class
       may refer to itself.
@@ -944,6 +944,7 @@ class TypedStore[T](LocalReads[replikv.TypedStore[T], T]):
       two classes, or of str and a string enum, is not allowed. The exception is a union of one IPv4 class and one IPv6
       class, such as ``IPv4Address | IPv6Address``.
     - ``Any``, and ``list`` or ``dict`` without parameters, accept any plain data without validation.
+    - An alias stands for its type. It may be generic, but must not refer to itself, other than through a class.
 
     A field with a default may be missing from the stored data. Fields with ``init=False`` are not stored. An instance
     of a subclass raises SchemaError, because it would be read back as the base class.

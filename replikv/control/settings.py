@@ -62,7 +62,7 @@ __all__ = ["LiveSettings"]
 SLICE_S: Final = 0.002
 """How long to spend describing settings before yielding to other tasks."""
 
-_SPLIT: Final = (list, tuple, set, frozenset, dict)
+_SPLIT: Final = (list, tuple, set, frozenset, dict, frozendict)
 """The types that a class may split a text into."""
 
 _NOT_RECORDED: Final = {

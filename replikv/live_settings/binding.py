@@ -394,7 +394,7 @@ class Binding:
         for name, value in values.items():
             before = structured(inputs.get(name))
             one = self.fields.get(self.key_of((*above, name)))
-            if one is not None and one.is_nested and isinstance(before, dict) and isinstance(value, dict):
+            if one is not None and one.is_nested and isinstance(before, dict) and isinstance(value, dict | frozendict):
                 merged[name] = self._merged(before, value, one.path)
         return merged
 

@@ -55,7 +55,7 @@ _HARMLESS: Final = re.compile(
 _EMBEDDED: Final = re.compile(r"[@?={]|[A-Za-z0-9]{32}")
 """Signs that a text has a credential inside it: a login, a query, options, JSON or a long token."""
 
-_JUDGED: Final = (str, bytes, list, set, dict)
+_JUDGED: Final = (str, bytes, list, set, dict, frozendict)
 """The types of the dict entries that may be credentials."""
 
 _NO_TEXT: Final = frozenset(
@@ -170,10 +170,10 @@ class Credentials:
             return replace(value)
         if type(value) is list:
             return [self._replaced(key, item, replace, text, depth - 1) for item in value]
-        if type(value) is dict:
+        if type(value) is dict or type(value) is frozendict:
             above = self._anywhere if self._is_neutral(key) else key
             if above is self._anywhere and depth > 1 and _is_harmless_row(value):
-                return value.copy()
+                return dict(value)
             if _is_changed_by(text, value):
                 return replace(value)
             return {n: self._replaced(f"{above}/{n}", item, replace, text, depth - 1) for n, item in value.items()}
@@ -196,7 +196,7 @@ def _is_changed_by(text: Callable[[str], str], value: Any) -> bool:
     return any(text(each) != each for each in texts_of(suspects))
 
 
-def _is_harmless_row(row: dict[Any, Any]) -> bool:
+def _is_harmless_row(row: Mapping[Any, Any]) -> bool:
     """Return whether a dict has only numbers and texts, with no suspicious name, no JSON and no login.
 
     Masking has to copy each row, so it cannot examine a table in bulk. For one row, :func:`_suspects` costs more than

@@ -86,6 +86,8 @@ def copied(value: Any, depth: int = COPY_DEPTH_MAX) -> Any:
             if type(item) not in ATOMS:
                 made[key] = copied(item, depth - 1)
         return made
+    if kind is frozendict:
+        return frozendict(copied(dict(value), depth))
     if not library_of(kind):
         return value
     made = clone(value)
@@ -125,9 +127,9 @@ def same(one: Any, other: Any) -> bool:
     if kind is str or kind is int:
         return bool(one == other)
     try:
-        if kind is dict or kind is list or kind is tuple:
+        if (is_dict := kind is dict or kind is frozendict) or kind is list or kind is tuple:
             are_alike = len(one) == len(other) and all(map(same, one, other, strict=True))
-            return are_alike and (kind is not dict or all(map(same, one.values(), other.values(), strict=True)))
+            return are_alike and (not is_dict or all(map(same, one.values(), other.values(), strict=True)))
         if kind is float:
             return repr(one) == repr(other)
         if library_of(kind):

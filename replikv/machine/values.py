@@ -1,12 +1,12 @@
 """The value codec, which converts plain data to CBOR (RFC 8949) and back, and is strict in both directions.
 
-Only these exact types can be stored: None, bool, int, float, str, bytes, list, tuple (decoded as list), dict, set and
-frozenset (both decoded as set), datetime, date, Decimal and UUID. Instances of subclasses, such as IntEnum, OrderedDict
-or a str subclass, are rejected, because they would be decoded as a different type, and iterating or comparing them
-would run their own methods.
+Only these exact types can be stored: None, bool, int, float, str, bytes, list, tuple (decoded as list), dict and
+frozendict (both decoded as dict), set and frozenset (both decoded as set), datetime, date, Decimal and UUID. Instances
+of subclasses, such as IntEnum, OrderedDict or a str subclass, are rejected, because they would be decoded as a
+different type, and iterating or comparing them would run their own methods.
 
 Values are validated *iteratively* before they are encoded. Tuples and frozensets keep their type when they are used as
-dict keys or set elements.
+dict keys or set elements. A frozendict is refused there, because exports and the gateway have no form for it.
 """
 
 import datetime
@@ -52,7 +52,7 @@ _DECIMAL_TEXT_TAG: Final = 0x726B7631
 
 _SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
 _ATOMS: Final = _SCALARS | {datetime.datetime, datetime.date, decimal.Decimal, uuid.UUID}
-_CONTAINERS: Final = frozenset({list, tuple, dict, set, frozenset})
+_CONTAINERS: Final = frozenset({list, tuple, dict, frozendict, set, frozenset})
 
 _BYTES_MIN: Final = {
     type(None): 1,
@@ -199,6 +199,10 @@ class _Validator:
             if depth == DEPTH_MAX:
                 raise ValueTooLargeError(f"the value is nested deeper than {DEPTH_MAX} levels, or contains itself")
             depth += 1
+            if kind is frozendict:
+                if hashed:
+                    raise EncodingError("a frozendict cannot be a dict key or a set element: use a tuple of its items")
+                kind = dict
             size = self.size + len(item) * (2 if kind is dict else 1)
             if size > self.bytes_max:
                 raise too_large(self.bytes_max)

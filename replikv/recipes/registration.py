@@ -8,6 +8,7 @@ registration is listed again when the later one ends.
 
 import math
 import shlex
+from collections.abc import Mapping
 from typing import Any, Final
 
 import trio
@@ -47,7 +48,7 @@ RETRY_MAX_S: Final = 1.0
 class Registration:
     """A registered service endpoint, as yielded by :meth:`ServiceRegistry.register`."""
 
-    def __init__(self, keys: EndpointKeys, ttl_s: float, metadata: dict[str, Any] | None) -> None:
+    def __init__(self, keys: EndpointKeys, ttl_s: float, metadata: Mapping[str, Any] | None) -> None:
         self.service: str = keys.service
         """The name of the service."""
         self.address: str = keys.address
@@ -68,7 +69,7 @@ class Registration:
     def __repr__(self) -> str:
         return f"<Registration of {self.service!r} at {self.address!r}>"
 
-    async def update(self, metadata: dict[str, Any]) -> None:
+    async def update(self, metadata: Mapping[str, Any]) -> None:
         """Replace the endpoint's metadata. Watchers are notified of the change.
 
         If the endpoint is drained, withdrawn, or still waiting to be listed after ``wait=False``, this does not list

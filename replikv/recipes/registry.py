@@ -5,7 +5,7 @@ import dataclasses
 import inspect
 import itertools
 import secrets
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
 from typing import Any, get_origin
 
 import trio
@@ -79,7 +79,7 @@ class ServiceRegistry:
         service: str,
         address: str,
         *,
-        metadata: dict[str, Any] | None = None,
+        metadata: Mapping[str, Any] | None = None,
         wait: bool = True,
         withdraw_on_stop: bool = False,
     ) -> AsyncGenerator[Registration]:

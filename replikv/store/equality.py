@@ -37,7 +37,7 @@ def _with_one_nan(value: Any) -> Any:
         return _DECIMAL_NAN if value.is_nan() else value
     if kind is list or kind is tuple:
         return kind(map(_with_one_nan, value))
-    if kind is dict:
+    if kind is dict or kind is frozendict:
         made: Any = {_with_one_nan(key): _with_one_nan(item) for key, item in value.items()}
     elif kind is set or kind is frozenset:
         made = kind(map(_with_one_nan, value))

@@ -71,10 +71,10 @@ class Store(LocalReads):
     """The replicated map, sorted by key and identical on every peer. Available as ``cluster.store``.
 
     Keys are strings, including the empty string. A member of a string enum can be used wherever a key is expected.
-    Values are plain data: None, bool, int, float, str, bytes, list, dict, tuple (read back as a list), set, datetime,
-    date, Decimal and UUID. Values are encoded on write and decoded for each reader, so mutating an object after writing
-    or reading it never affects a replica. The map's *revision* increases by one with each command that changes
-    something.
+    Values are plain data: None, bool, int, float, str, bytes, list, dict, set, datetime, date, Decimal and UUID. A
+    tuple is read back as a list, and a frozendict as a dict. Values are encoded on write and decoded for each reader,
+    so mutating an object after writing or reading it never affects a replica. The map's *revision* increases by one
+    with each command that changes something.
 
     A store belongs to its cluster, and so do the scopes, typed maps and recipes that you create from it. They can be
     module globals: you can create them before the cluster starts, and they keep working after it restarts.

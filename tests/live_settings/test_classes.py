@@ -7,7 +7,7 @@ import enum
 import functools
 import sys
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Literal, NotRequired, ReadOnly, TypedDict
 
 import attrs
 import msgspec
@@ -18,6 +18,7 @@ from pydantic_settings import BaseSettings
 
 from replikv import Cluster, ConfigurationError, SchemaError, blocking
 from replikv.cli import main
+from replikv.testing import override
 
 
 class Colour(enum.Enum):
@@ -104,6 +105,83 @@ async def test_values_are_converted_or_refused(cluster, define):
         assert (expected, type(expected), stored) == (settings.x, type(settings.x), cluster.store[key])
         await cluster.store.delete(key)
         assert default == settings.x
+
+
+@pytest.mark.not_in_wine("needs the built-in frozendict")
+async def test_a_frozendict_field_stays_frozen(cluster, define):
+    default, key = frozendict(eur=Path("a")), "s/paths"
+    settings = cluster.bind("s/", define(paths=(frozendict[str, Path], default))())
+    for stored in ({"usd": "b"}, '{"usd": "b"}', frozendict(usd="b"), frozendict(usd=Path("b"))):
+        await cluster.store.put(key, stored)
+        assert repr(frozendict(usd=Path("b"))) == repr(settings.paths)
+        await cluster.store.delete(key)
+        assert repr(default) == repr(settings.paths)
+    for invalid in ({"usd": None}, "", [["usd", "b"]]):
+        with pytest.raises(SchemaError, match=f"^{key}: "):
+            await cluster.store.put(key, invalid)
+    with override(settings, paths=frozendict(usd="c")):
+        assert repr(frozendict(usd=Path("c"))) == repr(settings.paths)
+
+
+@pytest.mark.not_in_wine("needs the built-in frozendict")
+async def test_a_frozendict_sets_some_fields_of_a_nested_object(cluster, define):
+    mail = define(host=(str, "a"), port=(int, 25), tls=(bool, False))
+    settings = cluster.bind("s/", define(mail=(mail, mail(tls=True)))(mail=mail(tls=True)))
+    await cluster.store.put("s/mail", frozendict(host="b"))
+    with override(settings, mail=frozendict(port=1)):
+        assert ("b", 1, True) == (settings.mail.host, settings.mail.port, settings.mail.tls)
+
+
+type Tags[T] = list[T]
+
+
+class Limits[T](TypedDict, extra_items=T):
+    default: int
+
+
+class Tiers(TypedDict, extra_items=int):
+    default: int
+
+
+class MoreTiers(Tiers):
+    trial: NotRequired[int]
+
+
+class Fixed(TypedDict, closed=True):
+    default: int
+
+
+@pytest.mark.filterwarnings("ignore::pydantic.warnings.TypedDictExtraConfigWarning")  # BaseSettings forbids extras
+@pytest.mark.parametrize("kind", [Tiers, MoreTiers, Limits[int]], ids=str)
+async def test_a_typed_dict_keeps_and_validates_its_extra_items(cluster, define, kind):
+    settings = cluster.bind("s/", define(x=(kind | None, None), tags=(Tags[kind] | None, None))())
+    await cluster.store.update({"s/x": {"default": 1, "gold": 9}, "s/tags": [{"default": 1, "gold": 9}]})
+    assert {"default": 1, "gold": 9} == settings.x == settings.tags[0]
+    assert [] == cluster.doctor()
+    for invalid in ({"default": 1, "gold": "many"}, {"gold": 9}):
+        with pytest.raises(SchemaError, match=r"^s/x: "):
+            await cluster.store.put("s/x", invalid)
+
+
+async def test_a_closed_typed_dict_refuses_other_entries(cluster, define):
+    cluster.bind("s/", define(x=(Fixed | None, None))())
+    with pytest.raises(SchemaError, match="gold"):
+        await cluster.store.put("s/x", {"default": 1, "gold": 9})
+
+
+@pytest.mark.parametrize("decorator", [dataclasses.dataclass, attrs.define])
+async def test_a_read_only_entry_has_its_inner_type(cluster, decorator):
+    class Entries(TypedDict, extra_items=ReadOnly[Path]):
+        size: ReadOnly[int]
+        unit: NotRequired[Annotated[ReadOnly[Colour], "a note"]]
+
+    @decorator
+    class Shop:
+        x: Entries | None = None
+
+    settings = cluster.bind("s/", Shop())
+    await cluster.store.put("s/x", {"size": "2", "unit": "red", "home": "srv"})
+    assert {"size": 2, "unit": Colour.RED, "home": Path("srv")} == settings.x
 
 
 def ordered(self):

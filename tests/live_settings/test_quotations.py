@@ -1,8 +1,11 @@
 """Which parts of secrets and credentials are masked in error texts, and that listings hide all of them."""
 
+import collections
 import dataclasses
 import json
+import types
 import urllib.parse
+from collections.abc import Mapping
 from typing import Any
 
 import pytest
@@ -10,10 +13,11 @@ import trio
 from pydantic import BaseModel, Secret, SecretStr
 from structlog.testing import capture_logs
 
-from replikv import Cluster
+from replikv import Cluster, SchemaError
 from replikv.control.operations import Operations
 from replikv.masking import HIDDEN, error_text
 from replikv.recipes import Schedule
+from replikv.testing import override
 
 KEY = "Zq81xLw0Zq81xLw0"
 DSN = "postgresql://reporting_user:Zq81xLw0@db.internal.example:5432/app"
@@ -156,3 +160,49 @@ async def test_a_listing_hides_what_is_not_masked_in_errors(autojump_clock):
         cluster.bind("s/", Shop())
         listing = json.dumps(await Operations(cluster, None).settings())
     assert [] == [text for text in ("/api/v1", "xyz", "api.partner", "openai") if text in listing]
+
+
+MAPPINGS = [dict, frozendict, types.MappingProxyType, collections.OrderedDict, collections.ChainMap]
+
+
+@pytest.mark.parametrize("annotation", [Any, Mapping[str, SecretStr]], ids=str)
+@pytest.mark.parametrize("kind", [*MAPPINGS, lambda entries: collections.deque(entries.values())])
+def test_a_secret_is_masked_in_any_container(kind, annotation):
+    value = kind({"eu": SecretStr("swordfish")})
+    assert f"{HIDDEN} in eu" == masked("swordfish in eu", "regions", value, annotation)
+    assert f"{HIDDEN} in eu" == masked("swordfish in eu", "regions", [kind({"a": value})], annotation)
+
+
+@pytest.mark.parametrize("kind", MAPPINGS)
+def test_credentials_and_hidden_fields_are_masked_in_any_mapping(kind):
+    text, expected = "swordfish for ann", f"{HIDDEN} for ann"
+    assert expected == masked(text, "mail", kind({"user": "ann", "password": "swordfish"}))
+    assert expected == masked(text, "pins", kind({"door": "swordfish"}), repr=False)
+    assert expected == masked(text, "pins", Secret[Any](kind({"door": "swordfish"})))
+
+
+@pytest.mark.not_in_wine("needs the built-in frozendict")
+async def test_a_secret_that_is_written_to_a_frozendict_is_not_logged_or_listed(autojump_clock):
+    class Shop(BaseModel):
+        regions: frozendict[str, SecretStr] = frozendict()
+
+    async with Cluster("a") as cluster:
+        shop = cluster.bind("s/", Shop())
+        await cluster.store.put("s/regions", frozendict(eu="swordfish"))
+        with capture_logs() as logs:
+
+            @Schedule(cluster).every(seconds=1)
+            async def charge():
+                raise OSError(f"{shop.regions['eu'].get_secret_value()} was rejected")
+
+            await trio.sleep(3)
+        shown = repr([logs, list(cluster.store.items("_replikv/")), await Operations(cluster, None).settings()])
+    assert f"{HIDDEN} was rejected" in shown
+    assert "swordfish" not in shown
+
+
+def test_a_rejected_override_does_not_show_a_credential_in_a_frozendict():
+    shop = dataclasses.make_dataclass("Shop", [("mail", frozendict[str, int], frozendict())])()
+    with pytest.raises(SchemaError) as caught, override(shop, mail=frozendict(password="swordfish")):
+        pass
+    assert "swordfish" not in repr([caught.value, caught.value.value])

@@ -2,7 +2,7 @@
 # Change the trio class it wraps (or tools/api_wording.py), then run: python tools/generate_apis.py
 """The service registry, for programs that use asyncio."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from typing import Any
 
@@ -52,7 +52,7 @@ class ServiceRegistry(RecipeWrapper[recipes.ServiceRegistry]):
         service: str,
         address: str,
         *,
-        metadata: dict[str, Any] | None = None,
+        metadata: Mapping[str, Any] | None = None,
         wait: bool = True,
         withdraw_on_stop: bool = False,
     ) -> AbstractAsyncContextManager[Registration]:
@@ -219,7 +219,7 @@ class Registration(RecipeWrapper[recipes.Registration]):
         """The most recently supplied metadata."""
         return self._for_read().metadata
 
-    async def update(self, metadata: dict[str, Any]) -> None:
+    async def update(self, metadata: Mapping[str, Any]) -> None:
         """Replace the endpoint's metadata. Watchers are notified of the change.
 
         If the endpoint is drained, withdrawn, or still waiting to be listed after ``wait=False``, this does not list

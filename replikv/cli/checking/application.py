@@ -7,7 +7,7 @@ import os
 import re
 import sys
 import traceback
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from replikv.cluster.cluster import Cluster
@@ -91,9 +91,11 @@ def _texts(value: object, path: tuple[object, ...], seen: set[int]) -> Iterator[
     """Yield the path and the value of each text in pydantic's input."""
     if isinstance(value, str | bytes):
         yield "/".join(map(str, path)), value if isinstance(value, str) else value.decode(errors="replace")
-    elif isinstance(value, dict | list | tuple | set) and len(path) < DEPTH_MAX and id(value) not in seen:
+    elif (
+        isinstance(value, Mapping | list | tuple | set | frozenset) and len(path) < DEPTH_MAX and id(value) not in seen
+    ):
         seen.add(id(value))
-        for name, item in value.items() if isinstance(value, dict) else enumerate(value):
+        for name, item in value.items() if isinstance(value, Mapping) else enumerate(value):
             yield from _texts(item, (*path, name), seen)
 
 

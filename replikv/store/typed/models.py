@@ -37,6 +37,7 @@ _MSGSPEC_TYPES: Final = (bytes, datetime.datetime, datetime.date, decimal.Decima
 """The types that msgspec should store unchanged instead of converting them to str."""
 
 _ATOMS: Final = frozenset({types.NoneType, bool, int, float, str, *_MSGSPEC_TYPES})
+_DICTS: Final = frozenset({dict, frozendict})
 _SEQUENCES: Final = frozenset({list, tuple})
 _SETS: Final = frozenset({set, frozenset})
 
@@ -112,7 +113,7 @@ class ModelCodec(abc.ABC):
         """Raise MismatchError if the round trip changed the stored data, other than by filling in defaults."""
         if isinstance(dumped, enum.Enum):
             dumped = dumped.value
-        if type(stored) is dict and type(dumped) is dict:
+        if type(stored) in _DICTS and type(dumped) in _DICTS:
             if not stored.keys() <= dumped.keys():
                 dumped = _with_plain_keys(dumped)
             for key, item in stored.items():
@@ -298,9 +299,9 @@ def _plain(value: Any, converted: list[Any]) -> Any:
         return value
     if isinstance(value, enum.Enum):
         return value.value
-    if kind is dict:
+    if kind in _DICTS:
         if _ATOMS.issuperset(map(type, [*value, *value.values()])):
-            return value.copy()
+            return dict(value)
         return {_plain(key, converted): _plain_item(key, item, converted) for key, item in value.items()}
     if kind in _SEQUENCES or kind in _SETS:
         return kind(_plain_item(place, item, converted) for place, item in enumerate(value))
@@ -359,7 +360,7 @@ def _has_two_dumps(value: Any) -> bool:
 
 def _without_computed(stored: Any, dumped: Any, fields: Any) -> Any:
     """Return the stored data without the entries that are in the full dump, but not in that of the fields alone."""
-    if type(stored) is type(dumped) is type(fields) is dict:
+    if {type(stored), type(dumped), type(fields)} <= _DICTS:
         dumped = _with_plain_keys(dumped)
         return {
             key: _without_computed(item, dumped.get(key), fields.get(key))
@@ -394,6 +395,6 @@ def _drop_computed_extras(value: Any, seen: set[int]) -> None:
         value = [getattr(value, field.name, None) for field in dataclasses.fields(value) if field.init]
     elif library_of(type(value)):
         value = [getattr(value, name, None) for name in fields_of(value.__class__)]
-    if isinstance(value, dict | list | tuple):
-        for item in value.values() if isinstance(value, dict) else value:
+    if isinstance(value, dict | frozendict | list | tuple):
+        for item in value.values() if isinstance(value, dict | frozendict) else value:
             _drop_computed_extras(item, seen)

@@ -90,9 +90,9 @@ class TypedStore[T](LocalReads):
     - None, bool, int, float, str, bytes, datetime, date, Decimal and UUID are stored unchanged, and the value must have
       exactly that type. As an exception, a float field accepts an int that a float can represent exactly.
     - time, timedelta, Path, ZoneInfo, the ``ipaddress`` classes and pydantic's URLs are stored as str. A time may have
-      a UTC offset, but not a named zone. In a Struct, using such a type for dict keys may need the latest msgspec.
+      a UTC offset, but not a named zone.
     - An enum or ``Literal`` is stored as its value.
-    - ``list[T]`` and ``dict[K, V]`` are stored as a list and a dict, and tuples are stored as lists.
+    - ``list[T]`` and tuples are stored as a list, and ``dict[K, V]`` and ``frozendict[K, V]`` as a dict.
     - ``set[T]`` and ``frozenset[T]`` are stored as a set, or as a sorted list if ``T`` is a class with fields.
     - A nested dataclass or attrs class is stored as a dict of its fields, and has no schema version of its own. A class
       may refer to itself.
@@ -100,6 +100,7 @@ class TypedStore[T](LocalReads):
       two classes, or of str and a string enum, is not allowed. The exception is a union of one IPv4 class and one IPv6
       class, such as ``IPv4Address | IPv6Address``.
     - ``Any``, and ``list`` or ``dict`` without parameters, accept any plain data without validation.
+    - An alias stands for its type. It may be generic, but must not refer to itself, other than through a class.
 
     A field with a default may be missing from the stored data. Fields with ``init=False`` are not stored. An instance
     of a subclass raises SchemaError, because it would be read back as the base class.
@@ -127,7 +128,7 @@ class TypedStore[T](LocalReads):
 
     __slots__ = ("_call", "_schema", "_store")
 
-    def __init__(self, store: Store, schema: Schema[T], call: StoreCall = operator.call) -> None:
+    def __init__(self, store: "Store", schema: Schema[T], call: StoreCall = operator.call) -> None:  # noqa: UP037
         super().__init__(store._link, store._prefix)
         self._store = store
         self._schema = schema
@@ -137,7 +138,7 @@ class TypedStore[T](LocalReads):
         return f"<TypedStore {self._prefix!r} of {self._schema.record_class.__qualname__}>"
 
     @property
-    def untyped(self) -> Store:
+    def untyped(self) -> "Store":  # noqa: UP037
         """A view of the same keys that returns the plain data as stored."""
         return self._store
 

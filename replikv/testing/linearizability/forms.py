@@ -34,7 +34,7 @@ def loose_form(value: Any) -> Hashable:
     """Return a hashable form that follows Python equality (1 == 1.0 == True), including inside lists and dicts."""
     if isinstance(value, list | tuple):
         return (list, tuple(loose_form(item) for item in value))
-    if isinstance(value, dict):
+    if isinstance(value, dict | frozendict):
         return (dict, frozenset((key, loose_form(item)) for key, item in value.items()))
     form: Hashable = value
     return form
