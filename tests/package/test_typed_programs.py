@@ -52,6 +52,28 @@ async def use(cluster: aio.Cluster) -> None:
         assert_type(settings, ValueError)
 """
 
+SENTINELS = """
+from dataclasses import dataclass
+from typing import Annotated, assert_type
+
+from replikv import ABSENT, KEEP, NOT_SECRET, Change, TypedChange, aio, blocking
+
+@dataclass
+class Order:
+    routing_key: Annotated[str, NOT_SECRET]
+
+def use(store: blocking.Store, old: Order | ABSENT) -> None:
+    orders = store.typed("orders/", Order)
+    orders.compare_and_set("1", old, ABSENT, lease=KEEP)
+    orders.put("1", Order(""), lease=ABSENT)  # type: ignore[arg-type]
+    orders.compare_and_set("1", KEEP, old)  # type: ignore[arg-type]
+    if (found := orders.get("1", ABSENT)) is not ABSENT:
+        assert_type(found, Order)
+
+def covariant(watch: aio.Watch[TypedChange[Order]]) -> aio.Watch[Change]:
+    return watch
+"""
+
 RETURNS_IN_BLOCKS = """
 import replikv
 from replikv import aio, blocking
@@ -96,6 +118,8 @@ def test_objects_and_functions_keep_their_types(tmp_path):
     files["both"].write_text(BOTH_APIS)
     files["returns"] = tmp_path / "returns.py"
     files["returns"].write_text(RETURNS_IN_BLOCKS)
+    files["sentinels"] = tmp_path / "sentinels.py"
+    files["sentinels"].write_text(SENTINELS)
     options = ["--strict", "--follow-imports=silent", f"--cache-dir={tmp_path / 'cache'}"]
     command = [sys.executable, "-m", "mypy", *options, *files.values()]
     done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=False)

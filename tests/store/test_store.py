@@ -14,6 +14,7 @@ import trio
 import trio.testing
 from local_replicator import LocalReplicator
 
+import replikv
 from replikv.errors import (
     ClusterClosedError,
     CompactedError,
@@ -617,11 +618,13 @@ async def test_concurrent_increments_each_take_effect_once(store: Store) -> None
 # -- other names -------------------------------------------------------------------------------------------------------
 
 
-def test_absent_is_a_singleton() -> None:
-    """It keeps its identity when copied or pickled, and has a readable repr."""
-    assert repr(ABSENT) == "replikv.ABSENT"
-    assert copy.deepcopy(ABSENT) is ABSENT
-    assert pickle.loads(pickle.dumps(ABSENT)) is ABSENT
+def test_the_sentinels_are_singletons() -> None:
+    """Each keeps its identity when copied or pickled, and has a readable repr."""
+    for name in ("ABSENT", "KEEP", "NOT_SECRET"):
+        marker = getattr(replikv, name)
+        assert f"replikv.{name}" == repr(marker) == str(marker)
+        assert copy.deepcopy(marker) is marker
+        assert pickle.loads(pickle.dumps(marker)) is marker
 
 
 async def test_entry_versions_restart_after_a_delete(store: Store) -> None:
