@@ -401,6 +401,13 @@ def test_uwsgi_workers_see_changes_and_run_jobs(project, options, workers):
     assert "Traceback" not in project.log
 
 
+@pytest.mark.slow
+def test_uwsgi_master_runs_the_jobs_of_a_cluster_that_workers_do_not_inherit(project):
+    project.write(CLUSTER.replace("Cluster.from_env()", "Cluster(node_id='a')"), JOB, START, WSGI)
+    master = project.start(f"{UWSGI} --master --py-call-uwsgi-fork-hooks")
+    assert {master.pid} == project.wait_for_notes("run")
+
+
 OWN_HOOK = "import uwsgi; uwsgi.post_fork_hook = lambda: note('hook')"
 DECORATED_HOOK = "import uwsgidecorators; uwsgidecorators.postfork(lambda: note('hook'))"
 CHAINED_HOOK = """

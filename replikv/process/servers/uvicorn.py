@@ -69,7 +69,7 @@ def handles_sigterm() -> bool:
 
 
 def has_received_sigterm(server: object = None) -> bool:
-    """Return whether the running server, or the given one, will raise SIGTERM again. Older versions never do."""
+    """Return whether the running server, or the given one, will raise SIGTERM again."""
     return signal.SIGTERM in getattr(server or sigterm_owner("uvicorn"), "_captured_signals", ())
 
 

@@ -39,10 +39,13 @@ _application_hook: Final[list[Callable[[], object]]] = []
 """The application's own ``uwsgi.post_fork_hook``, if it has one."""
 
 
-def _role(stack: MainStack) -> Role | None:
+def _role(_: MainStack) -> Role | None:
     if not is_loaded():
         return None
-    return Role.WORKER if not _will_fork() else Role.LOADING if stack.runs("") else Role.MASTER  # a master runs only C
+    if not _will_fork():
+        return Role.WORKER
+    has_workers = _server().masterpid() and any(worker["pid"] for worker in _server().workers())
+    return Role.MASTER if has_workers else Role.LOADING
 
 
 def _before_fork() -> Callable[[], bool]:
