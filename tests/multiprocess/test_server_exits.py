@@ -10,7 +10,10 @@ from harness.serving import (
     CELERY,
     CELERY_WORKER,
     CLUSTER,
+    GRANIAN,
     GUNICORN,
+    HYPERCORN,
+    JOB,
     LIFESPAN,
     RELEASE_S,
     SETTINGS,
@@ -99,6 +102,22 @@ def test_sigterm_releases_locks_and_the_server_exits_as_usual(project, parts, co
         project.wait_for_notes("patched")
     assert status == stop(server)
     assert_released(cluster, holders)
+    assert "Traceback" not in project.log
+
+
+@pytest.mark.parametrize("command", [slow(GRANIAN, id="granian"), slow(HYPERCORN, id="hypercorn")])
+def test_a_server_without_an_adapter_has_live_settings_runs_jobs_and_shuts_down_gracefully(project, command):
+    cluster = project.join()
+    project.write(CLUSTER, SETTINGS, JOB, LIFESPAN, ASGI)
+    server = project.start(f"{command} --workers 2")
+    assert 0 == project.get()["discount"]
+    cluster.store["settings/discount"] = 15
+    wait_until(lambda: project.get()["discount"] == 15)
+    assert server.pid not in project.wait_for_notes("run")
+    wait_until(lambda: cluster.store.count("_replikv/leading/") == 2)  # both workers have started
+
+    assert 0 == stop(server)
+    wait_until(lambda: not cluster.store.count("_replikv/leading/"))  # a crash would leave the keys for their TTL
     assert "Traceback" not in project.log
 
 

@@ -119,6 +119,8 @@ CELERY = """
 GUNICORN = "gunicorn shop:app --bind {host}:{port}"
 UVICORN = "uvicorn shop:app --host {host} --port {port}"
 UVICORN_WORKER = "--worker-class uvicorn.workers.UvicornWorker"
+GRANIAN = "granian shop:app --interface asgi --host {host} --port {port}"
+HYPERCORN = "hypercorn shop:app --bind {host}:{port}"
 CELERY_WORKER = "celery --app shop worker --without-gossip --without-mingle --without-heartbeat"
 UWSGI = "uwsgi --http-socket {host}:{port} --module shop:app --virtualenv {prefix} --need-app --die-on-term"
 
