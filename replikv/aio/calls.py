@@ -18,6 +18,7 @@ import trio
 from replikv.bridge.blocks import Block, BodyEnd
 from replikv.bridge.changes import BATCH_S, Inbox
 from replikv.bridge.entries import BlockEntry
+from replikv.bridge.lifespans import exit_if_lifespan_abandoned
 from replikv.bridge.loop import NO_ARGUMENTS, POLL_INTERVAL_S, Call, PeerLoop
 from replikv.bridge.wrappers import BaseCaller
 from replikv.errors import ConfigurationError, ReplikvError, WrongThreadError
@@ -88,6 +89,7 @@ class Mailbox:
                 self._watch(call)
             return await waiter
         except asyncio.CancelledError:
+            exit_if_lifespan_abandoned()
             self._submit()
             self.peer_loop.cancel(call)
             self._watch(call)

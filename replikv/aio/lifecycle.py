@@ -15,6 +15,7 @@ from replikv.aio.calls import AsyncioBlock, Caller, Mailbox, check_asyncio
 from replikv.aio.connection import Connection
 from replikv.aio.store import Store
 from replikv.bridge.entries import OpenBlocks
+from replikv.bridge.lifespans import exit_if_lifespan_abandoned, waiting_for_start
 from replikv.bridge.runs import SharedRun, shut_down_all
 from replikv.bridge.wrappers import BaseCaller
 from replikv.cluster.callbacks import Invoker
@@ -24,7 +25,6 @@ from replikv.cluster.lowlevel import lifecycle_of
 from replikv.cluster.states import Use
 from replikv.errors import ClusterClosedError
 from replikv.process.loop_thread import asyncio_task
-from replikv.process.signals import polling_for_signals
 from replikv.store.leadership import LeadershipRound
 
 if TYPE_CHECKING:
@@ -239,7 +239,7 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         mailbox, enter = self._caller.open(), self._run.entry(Use.BLOCK)
         block: AsyncioBlock[object] = AsyncioBlock(self._caller, lambda: enter(mailbox.peer_loop))
         try:
-            with polling_for_signals():
+            with waiting_for_start():
                 await block.__aenter__()
         except BaseException:
             self._caller.close(mailbox)
@@ -250,6 +250,7 @@ class ClusterBase(Wrapper[replikv.Cluster]):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool | None:  # a plain bool would tell type checkers that exceptions may be suppressed
+        exit_if_lifespan_abandoned()
         block = self._blocks.find(asyncio_task())
         self._blocks.remove(block)
         if block is None:
@@ -277,7 +278,7 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         started = asyncio.Event()
         task = asyncio.create_task(self._run_peer(started), name="replikv peer")
         try:
-            with polling_for_signals():
+            with waiting_for_start():
                 await started.wait()
         except asyncio.CancelledError:
             task.cancel()
@@ -337,6 +338,7 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         If the peer was started with :meth:`start` and has failed, this raises the peer's error. If the peer's thread is
         stalled, it raises UnavailableError or OutcomeUnknownError after ``settings.request_timeout_s``.
         """
+        exit_if_lifespan_abandoned()
         if self._caller.forked or not self._caller.has_opened:
             return
         peer_loop, loop = self._caller.peer_loop, check_asyncio()

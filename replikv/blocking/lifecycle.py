@@ -17,6 +17,7 @@ from replikv.blocking.invoking import ThreadInvoker
 from replikv.blocking.store import Store
 from replikv.blocking.waiting import ClusterLostEvent
 from replikv.bridge.entries import OpenBlocks
+from replikv.bridge.lifespans import exit_if_lifespan_abandoned, waiting_for_start
 from replikv.bridge.runs import Entry, SharedRun, in_failure_report, shut_down_all
 from replikv.bridge.supervision import ServerStoppingError
 from replikv.cluster.callbacks import Invoker
@@ -28,7 +29,6 @@ from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
 from replikv.process.callers import running_loop
 from replikv.process.expiring import STEP_S
 from replikv.process.servers import Role, current_role, uwsgi
-from replikv.process.signals import polling_for_signals
 from replikv.store.leadership import LeadershipRound
 
 if TYPE_CHECKING:
@@ -353,7 +353,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         with self._lifecycle.using(User(Use.LIFESPAN)):
             block = self._enter()
             try:
-                with polling_for_signals():
+                with waiting_for_start():
                     await asyncio.to_thread(block.__enter__)
             except BaseException:
                 block.abandon()
@@ -361,6 +361,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
             try:
                 yield
             finally:
+                exit_if_lifespan_abandoned()
                 await asyncio.to_thread(block.__exit__, None, None, None)
 
     if not TYPE_CHECKING:  # type checkers already reject ``async with``

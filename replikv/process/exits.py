@@ -10,16 +10,18 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NoReturn
 
 from replikv.process import servers
-from replikv.process.forks import is_multiprocessing_child
+from replikv.process.forked import exit_child
+from replikv.process.forks import multiprocessing_parent
 from replikv.process.main_thread import current_frames
 from replikv.process.servers import celery, uvicorn
 
 __all__ = [
     "call_at_exit",
     "call_before_thread_pools_close",
+    "exit_now",
     "hook_into_celery",
     "reraise_at_exit",
     "reraise_sigterm",
@@ -39,7 +41,7 @@ def call_at_exit(function: Callable[[], object]) -> Callable[[], object]:
     def run() -> None:
         _run(function)
 
-    if not is_multiprocessing_child():
+    if multiprocessing_parent() is None:
         # The first finalizer registers the hook that runs all of them. That hook must run after this one, because
         # libraries such as gcsfs use it to close the connections that the final backup needs.
         weakref.finalize(run, int).detach()
@@ -96,6 +98,14 @@ def _run(function: Callable[[], object]) -> None:
 def _run_all(**_: object) -> None:
     for function in reversed(list(_functions)):
         _run(function)
+
+
+def exit_now(status: int) -> NoReturn:
+    """Run the exit functions, and exit a server's worker without unwinding the stack or returning to its event loop."""
+    try:
+        _run_all()
+    finally:
+        exit_child(SystemExit(status))
 
 
 def hook_into_celery() -> None:

@@ -61,10 +61,11 @@ def stop_on_signal(*signals: int) -> Iterator[trio.CancelScope]:
 
 
 @contextlib.contextmanager
-def polling_for_signals() -> Iterator[None]:
+def polling_for_signals(poll: Callable[[], object] = lambda: None) -> Iterator[None]:
     """Wake the running asyncio loop periodically, so that Python can run any pending signal handlers.
 
     A signal that arrives just before the loop goes to sleep, or in another thread, does not wake the loop.
+    ``poll`` is called each time.
     """
     loop = asyncio.get_running_loop()
     timer: asyncio.TimerHandle
@@ -72,6 +73,7 @@ def polling_for_signals() -> Iterator[None]:
     def wake() -> None:
         nonlocal timer
         timer = loop.call_later(WAKE_INTERVAL_S, wake)
+        poll()
 
     timer = loop.call_later(WAKE_INTERVAL_S, wake)
     try:

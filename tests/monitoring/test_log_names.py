@@ -177,6 +177,7 @@ EVENTS = [
     "waiting to join",
     "waiting to recover the quorum",
     "worker cannot connect",
+    "worker startup abandoned",
     "workers do not inherit subscriptions",
 ]
 

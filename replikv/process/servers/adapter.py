@@ -20,7 +20,10 @@ class Role(enum.Enum):
     """A server or a framework's CLI is loading the application, and may go on to supervise other processes."""
     WORKER = enum.auto()
     WORKER_CHILD = enum.auto()
-    """A worker, or one of its descendants, forked this process for the application, as a process pool does."""
+    """A worker, or one of its descendants, forked this process for the application, as a process pool does.
+
+    gunicorn's dirty arbiter and its workers count as such a pool.
+    """
     MASTER = enum.auto()
     """The process has started workers, and serves no requests itself."""
     RELOADER = enum.auto()

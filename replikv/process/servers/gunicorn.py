@@ -2,15 +2,30 @@
 
 import os
 import sys
-from typing import Final
+import threading
+from dataclasses import dataclass
+from typing import Any, Final
 
 from replikv.process.forks import multiprocessing_parent
 from replikv.process.main_thread import MainStack, outermost_self
 from replikv.process.servers.adapter import Adapter, Role, sigterm_owner
 
-__all__ = ["ADAPTER", "is_loaded", "shows_stopping", "worker_owner"]
+__all__ = [
+    "ADAPTER",
+    "BOOT_ERROR",
+    "Lifespan",
+    "is_dirty",
+    "is_loaded",
+    "shows_stopping",
+    "starting_lifespan",
+    "worker_owner",
+]
+
+BOOT_ERROR: Final = 3
+"""The exit status with which a worker makes its master stop, instead of starting another worker."""
 
 _ARBITER: Final = "gunicorn.arbiter"
+_ASGI_WORKER: Final = "gunicorn.workers.gasgi"
 
 
 def _role(stack: MainStack) -> Role | None:
@@ -19,9 +34,16 @@ def _role(stack: MainStack) -> Role | None:
     # The master runs code from gunicorn.workers too, so only the pid tells the two apart.
     arbiter = outermost_self(_ARBITER)
     if (master_pid := getattr(arbiter, "pid", os.getpid())) != os.getpid():
+        if is_dirty(stack):
+            return Role.WORKER_CHILD
         # An ASGI worker has no SIGTERM handler while it imports the application, so it may not have recorded a fork.
         return Role.WORKER_CHILD if multiprocessing_parent() == os.getppid() != master_pid else Role.WORKER
     return Role.MASTER if getattr(arbiter, "WORKERS", None) else Role.LOADING
+
+
+def is_dirty(stack: MainStack) -> bool:
+    """In a process that the master has forked, return whether it is the dirty arbiter or one of its descendants."""
+    return stack.runs(f"{_ARBITER}:spawn_dirty_arbiter")
 
 
 def shows_stopping() -> bool:
@@ -51,6 +73,34 @@ ADAPTER: Final = Adapter(
 def is_loaded() -> bool:
     """Return whether gunicorn's server has been imported."""
     return _ARBITER in sys.modules
+
+
+@dataclass(frozen=True, slots=True)
+class Lifespan:
+    """The lifespan of gunicorn's own ASGI worker."""
+
+    _worker: Any
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether the worker has stopped waiting for a startup that did not complete."""
+        return self._worker.lifespan is None
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether the worker has been told to stop."""
+        return not self._worker.alive
+
+
+def starting_lifespan() -> Lifespan | None:
+    """Return the lifespan whose startup gunicorn's ASGI worker is waiting for, if this is that worker's thread."""
+    if _ASGI_WORKER not in sys.modules or threading.current_thread() is not threading.main_thread():
+        return None
+    # Neither the ASGI scope nor the cancellation tells gunicorn's timeout from one of the application's own.
+    worker: Any = outermost_self(_ASGI_WORKER)
+    if getattr(worker, "lifespan", None) is None or worker.servers or worker.pid != os.getpid():
+        return None
+    return Lifespan(worker)
 
 
 def worker_owner() -> tuple[int, int] | None:

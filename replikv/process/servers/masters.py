@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from replikv.process.forks import multiprocessing_parent
+from replikv.process.main_thread import MainStack
 from replikv.process.servers import Role, celery, current_role, gunicorn, uwsgi
 
 __all__ = ["master_id"]
@@ -37,7 +38,9 @@ def _master_pid() -> int | None:
         return int(sys.modules["uwsgi"].masterpid())
     # An application may import gunicorn without running under it. Only a running master sets the variable.
     if gunicorn.is_loaded() and os.environ.get("SERVER_SOFTWARE", "").startswith("gunicorn"):
-        return os.getppid() if current_role() is Role.WORKER else os.getpid()
+        role = current_role()
+        is_supervised = role is Role.WORKER or (role is Role.WORKER_CHILD and gunicorn.is_dirty(MainStack()))
+        return os.getppid() if is_supervised else os.getpid()
     if celery.is_pool_child():
         return os.getppid()
     return multiprocessing_parent() if any(name in sys.modules for name in MULTIPROCESSING_SERVERS) else None
