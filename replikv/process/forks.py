@@ -31,6 +31,9 @@ __all__ = [
 FORK_WAIT_S: Final = 1.0
 """How long a fork waits for a ForkGuard. The thread that holds it may in turn be waiting for the thread that forks."""
 
+_LAUNCHERS: Final = ("from multiprocessing.forkserver import ", "from multiprocessing.spawn import ")
+"""Parts of the ``python -c`` commands with which ``multiprocessing`` starts its fork server and spawns a child."""
+
 
 class ForkGuard:
     """Delays a fork while another thread holds ``lock``. A guard lasts as long as the process.
@@ -90,8 +93,13 @@ def fork_count() -> int:
 
 
 def is_multiprocessing_child() -> bool:
-    """Return whether ``multiprocessing`` started this process, or one that forked it."""
-    return multiprocessing_parent() is not None
+    """Return whether ``multiprocessing`` started this process, or one that forked it.
+
+    ``parent_process()`` is None in the fork server, and in a spawned child until it has imported the main script. Both
+    run the application's code, and only their command lines identify them.
+    """
+    is_launched = any(launcher in argument for argument in sys.orig_argv for launcher in _LAUNCHERS)
+    return is_launched or multiprocessing_parent() is not None
 
 
 def multiprocessing_parent() -> int | None:

@@ -21,6 +21,7 @@ from harness.serving import (
     UVICORN,
     UVICORN_WORKER,
     UWSGI,
+    VIEW,
     WSGI,
     open_project,
     stop,
@@ -171,6 +172,91 @@ def test_a_standby_runs_the_jobs_if_no_worker_does(project):
     project.write(CLUSTER, JOB, FORKS, "fork()", WSGI)
     project.start(GUNICORN)
     assert project.wait_for_notes("child") == project.wait_for_notes("run")
+
+
+POOL_SCRIPT = """
+    import concurrent.futures, fcntl, multiprocessing
+
+    def start_cluster():
+        cluster.start()
+
+    fcntl.flock(os.open("notes", os.O_RDONLY), fcntl.LOCK_SH)  # held until this process exits
+
+    if __name__ == "__main__":
+        with concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context(os.environ["METHOD"])) as pool:
+            pool.submit(start_cluster).result()
+            note("ready")
+            while not os.path.exists("finish"):
+                time.sleep(0.05)
+"""
+
+
+@pytest.mark.parametrize(("method", "standbys"), [slow("forkserver", 2), long("spawn", 1)])
+def test_only_the_main_process_runs_the_jobs_of_a_script_that_starts_its_cluster_at_import(project, method, standbys):
+    """The fork server imports the script too, although ``multiprocessing`` does not count it as a child."""
+    cluster = project.join()
+    project.write(CLUSTER, SETTINGS, JOB, START, POOL_SCRIPT)
+    script = project.start("python shop.py", METHOD=method)
+    project.wait_for_notes("ready")
+    assert standbys == candidates(cluster, standbys + 1)
+
+    (project.directory / "finish").touch()
+    assert 0 == script.wait(DEADLINE_S)
+    wait_until(lambda: have_all_exited(project), DEADLINE_S)
+    wait_until(lambda: not cluster.store.count("_replikv/leading/"))  # a crash would leave the keys for their TTL
+    assert "Traceback" not in project.log
+
+
+@pytest.mark.slow
+def test_a_spawned_child_is_a_standby_while_it_imports_the_script(project):
+    cluster = project.join()
+    project.write(CLUSTER, JOB, START, "if __name__ != '__main__': time.sleep(600)", POOL_SCRIPT)
+    project.start("python shop.py", METHOD="spawn")
+    assert 1 == candidates(cluster, 2)
+
+
+PRELOADING_FORK_SERVER = """
+    import multiprocessing
+
+    def preload():
+        multiprocessing.set_forkserver_preload(["shop"])
+        multiprocessing.get_context("forkserver").Process(target=int).start()
+"""
+
+
+@pytest.mark.slow
+def test_a_fork_server_that_preloads_the_application_for_a_servers_worker_is_a_standby(project):
+    cluster = project.join()
+    project.write(CLUSTER, JOB, START, PRELOADING_FORK_SERVER, VIEW, in_view("preload"))
+    server = project.start(GUNICORN)
+    project.get()
+    assert 1 == candidates(cluster, 2)
+    stop(server)
+    wait_until(lambda: not cluster.store.count("_replikv/leading/"))  # a crash would leave the keys for their TTL
+
+
+DIRTY_APP = """
+    from gunicorn.dirty import DirtyApp
+
+    class Model(DirtyApp):
+        pass
+"""
+
+
+@pytest.mark.parametrize(
+    ("options", "standbys"),
+    [
+        slow("shop:Model --preload", 2, id="preload"),
+        long("shop:Model", 2, id="the master imports the class to read its number of workers"),
+        long("shop:Model:1", 1, id="only the workers import it"),
+    ],
+)
+def test_gunicorns_dirty_arbiter_and_its_workers_are_standbys(project, options, standbys):
+    cluster = project.join()
+    project.write(CLUSTER, SETTINGS, JOB, START, DIRTY_APP, WSGI)
+    server = project.start(f"{GUNICORN} --dirty-workers 1 --dirty-app {options}")
+    assert standbys == candidates(cluster, standbys + 1)
+    assert 0 == stop(server)
 
 
 START_IN_CHILD = "signals.worker_process_init.connect(lambda **_: cluster.start(), weak=False)"
