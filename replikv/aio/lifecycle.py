@@ -97,7 +97,7 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         return invoke
 
     @property
-    def blocking(self) -> blocking.Cluster:
+    def blocking(self) -> "blocking.Cluster":  # noqa: UP037
         """The same cluster with the ``replikv.blocking`` API, for plain ``def`` endpoints and other threads.
 
         Both objects use one peer, so the other is usable whenever this cluster is running.
@@ -163,7 +163,7 @@ class ClusterBase(Wrapper[replikv.Cluster]):
             self._blocking._start_on_access()
         return Store(self._caller, self._wrapped.store)
 
-    def lock(self, name: str, *, ttl_s: float = 10.0, owner: Any = None) -> Lock:
+    def lock(self, name: str, *, ttl_s: float = 10.0, owner: Any = None) -> "Lock":  # noqa: UP037
         """Return the distributed lock with this name, for use with ``async with``.
 
         This is shorthand for ``replikv.aio.recipes.Lock(cluster.store, name)``. The lock is fair and provides fencing
@@ -183,7 +183,7 @@ class ClusterBase(Wrapper[replikv.Cluster]):
     async def lead[T](
         self,
         name: str,
-        function: Callable[[Leadership], Awaitable[T]] | Callable[[], Awaitable[T]],
+        function: Callable[["Leadership"], Awaitable[T]] | Callable[[], Awaitable[T]],  # noqa: UP037
         *,
         ttl_s: float = 10.0,
     ) -> T:

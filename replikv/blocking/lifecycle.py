@@ -207,7 +207,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         return ThreadInvoker(self._caller)
 
     @property
-    def aio(self) -> aio.Cluster:
+    def aio(self) -> "aio.Cluster":  # noqa: UP037
         """The same cluster with the ``replikv.aio`` API, for the coroutines in this process.
 
         Both objects use one peer. While this cluster is running, the other can be used from any event loop.
@@ -286,7 +286,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         """
         return self._lost
 
-    def lock(self, name: str, *, ttl_s: float = 10.0, owner: Any = None, timeout_s: float | None = None) -> Lock:
+    def lock(self, name: str, *, ttl_s: float = 10.0, owner: Any = None, timeout_s: float | None = None) -> "Lock":  # noqa: UP037
         """Return the distributed lock with this name, for use in a ``with`` statement.
 
         This is shorthand for ``replikv.blocking.recipes.Lock(cluster.store, name)``. The lock is fair and provides
@@ -307,7 +307,13 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         self._start_on_access(timeout_s)
         return Lock(self.store, name, ttl_s=ttl_s, owner=owner, timeout_s=timeout_s)
 
-    def lead[T](self, name: str, function: Callable[[Leadership], T] | Callable[[], T], *, ttl_s: float = 10.0) -> T:
+    def lead[T](
+        self,
+        name: str,
+        function: Callable[["Leadership"], T] | Callable[[], T],  # noqa: UP037
+        *,
+        ttl_s: float = 10.0,
+    ) -> T:
         """Run a function whenever this process holds the named leadership, restarting it on re-election.
 
         Only one process leads at a time, independently of the Raft leader. This call blocks without a timeout until
