@@ -161,8 +161,8 @@ CLASSES: list[type] = [value for value in CONTRACTS.values() if isinstance(value
 
 
 def methods(contract: type) -> Iterator[tuple[str, Callable[..., Any]]]:
-    functions = ((name, value) for name, value in vars(contract).items() if inspect.isfunction(value))
-    return ((name, value) for name, value in functions if value is not contract.__annotate__)
+    annotate = contract.__annotate__  # Python's own function for the deferred annotations
+    return ((name, one) for name, one in vars(contract).items() if inspect.isfunction(one) and one is not annotate)
 
 
 def breaches(promised: inspect.Signature, kept: inspect.Signature) -> list[str]:
