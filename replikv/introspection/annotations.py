@@ -65,6 +65,8 @@ def extra_items_of(kind: Any) -> Any:
 
 def evaluated(annotation: Any, owner: Any) -> Any:
     """Resolve the forward references in an annotation of a class or alias. If that fails, return it unchanged."""
+    if type(annotation) is type:
+        return annotation
     names = {one.__name__: one for one in getattr(owner, "__type_params__", ())} | {owner.__name__: owner}
     if isinstance(owner, type):
         names |= {name: value for name, value in vars(owner).items() if _is_type(value)}
@@ -109,6 +111,8 @@ def type_arguments(kind: Any) -> dict[type, dict[Any, Any]]:
 
 def resolved(annotation: Any) -> tuple[Any, list[object]]:
     """Strip aliases, NewType, Annotated and qualifiers such as Final. Return the type and the Annotated metadata."""
+    if type(annotation) is type:
+        return annotation, []
     origin, arguments = typing.get_origin(annotation) or annotation, typing.get_args(annotation)
     if arguments and origin is typing.Annotated:
         inner, notes = resolved(arguments[0])
@@ -148,6 +152,8 @@ def _expanded(alias: Any, arguments: tuple[Any, ...]) -> Any:
 
 def recursive_alias_in(annotation: Any, within: tuple[Any, ...] = ()) -> str | None:
     """Return the name of an alias in an annotation that refers to itself, other than through a class's fields."""
+    if type(annotation) is type:
+        return None
     origin = typing.get_origin(annotation) or annotation
     if _is_alias(origin):
         if origin in within:
