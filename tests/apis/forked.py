@@ -140,7 +140,6 @@ def say(*things: object) -> None:
 
 def things_of(cluster: Any) -> list[Any]:
     store = cluster.store
-    warnings.filterwarnings("ignore", r"watch\(\) had no effect")  # only the child uses it
     return [
         *(cluster, store, store.typed("users/", User), store.watch(), store.subscribe(lambda _: None)),
         *(recipes.Lock(store, "a"), recipes.Semaphore(store, "a", 2), recipes.ReadWriteLock(store, "a")),

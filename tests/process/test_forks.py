@@ -200,11 +200,9 @@ def test_sigterm_terminates_a_worker_forked_inside_stop_on_signal(program: Run) 
 
 
 PARENT = """
-import multiprocessing, os, sys, time, warnings
+import multiprocessing, os, sys, time
 import trio
 from replikv import Cluster
-
-warnings.simplefilter("ignore", DeprecationWarning)
 
 def work():
     print(os.getpid(), flush=True)  # the worker has closed its copies of the parent's files by now
