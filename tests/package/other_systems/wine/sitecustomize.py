@@ -1,4 +1,4 @@
-"""Adds the built-ins that Python 3.14 lacks, and works around two gaps in Wine 8.
+"""Adds Python 3.15's built-ins and TypedDict to Python 3.14, and works around two gaps in Wine 8.
 
 ``.ci/wine-python`` installs this file. The gaps are:
 
@@ -11,7 +11,9 @@ import builtins
 import importlib.machinery
 import os
 import sys
+import typing
 
+import typing_extensions
 from new_builtins import frozendict, sentinel  # noqa: A004
 
 
@@ -44,5 +46,7 @@ def getppid():
 
 builtins.frozendict = frozendict
 builtins.sentinel = sentinel
+for name in ("NoExtraItems", "TypedDict", "is_typeddict"):
+    setattr(typing, name, getattr(typing_extensions, name))
 sys.meta_path.insert(0, Finder)
 os.getppid = getppid
