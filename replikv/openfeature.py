@@ -70,7 +70,7 @@ class ReplikvProvider(AbstractProvider):
         prefix: the key prefix for all flags.
     """
 
-    def __init__(self, cluster: replikv.Cluster | aio.Cluster | blocking.Cluster, prefix: str = "flags/") -> None:
+    def __init__(self, cluster: "replikv.Cluster | aio.Cluster | blocking.Cluster", prefix: str = "flags/") -> None:  # noqa: UP037
         super().__init__()
         trio_cluster = unwrapped(cluster)
         if not isinstance(trio_cluster, replikv.Cluster):

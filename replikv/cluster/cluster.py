@@ -624,7 +624,7 @@ class Cluster(ClusterBase):
                     with term.running(leadership) as call:
                         return await call()
 
-    def lock(self, name: str, *, ttl_s: float = 10.0, owner: Any = None) -> Lock:
+    def lock(self, name: str, *, ttl_s: float = 10.0, owner: Any = None) -> "Lock":  # noqa: UP037
         """Return a named distributed lock for use with ``async with``. Shorthand for ``Lock(cluster.store, name)``."""
         from replikv.recipes import Lock  # noqa: PLC0415  # the recipes import this class
 

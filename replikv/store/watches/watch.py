@@ -125,7 +125,7 @@ class Watch[C: Change = Change](ProcessLocal):
         "_state",
     )
 
-    def __init__(self, hub: WatchHub, options: WatchOptions, since: int | None, snapshot: bool = False) -> None:
+    def __init__(self, hub: "WatchHub", options: WatchOptions, since: int | None, snapshot: bool = False) -> None:  # noqa: UP037
         if since is not None:
             check_count("since", since, 0)
             if snapshot:
