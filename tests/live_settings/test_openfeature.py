@@ -19,13 +19,11 @@ from support.programs import run_program
 from replikv import Cluster, aio, blocking
 from replikv.openfeature import ReplikvProvider
 
-set_provider_and_wait = getattr(api, "set_provider_and_wait", api.set_provider)
-
 
 @pytest.fixture
 def client_of():
     def client_of(cluster):
-        set_provider_and_wait(ReplikvProvider(cluster))
+        api.set_provider_and_wait(ReplikvProvider(cluster))
         return api.get_client()
 
     yield client_of
@@ -94,7 +92,6 @@ def test_set_provider_emits_ready_only_when_the_cluster_starts(client_of):
         assert ProviderStatus.READY == client.get_provider_status()
 
 
-@pytest.mark.skipif(set_provider_and_wait is api.set_provider, reason="the SDK initializes providers synchronously")
 def test_the_cluster_may_start_before_the_sdk_has_recorded_that_it_was_not_running(client_of):
     class Slow(ReplikvProvider):
         def initialize(self, evaluation_context):
@@ -158,7 +155,7 @@ def test_shutdown_leaves_nothing_behind_and_the_provider_can_be_set_again(client
         async with Cluster("a") as cluster:
             provider = ReplikvProvider(cluster)
             for _ in range(2):
-                set_provider_and_wait(provider)
+                api.set_provider_and_wait(provider)
                 assert ProviderStatus.READY == api.get_client().get_provider_status()
                 await until(lambda: cluster.metrics().watches == 1)
                 api.clear_providers()  # shuts the provider down
@@ -178,7 +175,7 @@ from replikv.openfeature import ReplikvProvider
 warnings.filterwarnings("ignore", ".*multi-threaded")
 client = api.get_client()
 for cluster in (Cluster("a"), Cluster.from_env()):
-    getattr(api, "set_provider_and_wait", api.set_provider)(ReplikvProvider(cluster))
+    api.set_provider_and_wait(ReplikvProvider(cluster))
     cluster.start()
     cluster.store["flags/on"] = True
     if not (child := os.fork()):

@@ -2,13 +2,12 @@
 
 import dataclasses
 import json
-from typing import Annotated, Any, Literal, NamedTuple, NewType
+from typing import Annotated, Any, Literal, NamedTuple, NewType, TypedDict
 
 import pydantic
 import pytest
 from pydantic import BaseModel, Secret, SecretStr
 from support.clusters import running
-from typing_extensions import TypedDict
 
 from replikv import Cluster, SchemaError
 from replikv.control.operations import Operations

@@ -139,7 +139,6 @@ class Unchecked(pydantic.BaseModel):
         (Renamed(5), "a field cannot be stored as 'schema-version'"),
     ],
 )
-@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
 def test_an_object_that_could_not_be_read_back_is_refused(value: Any, reason: str) -> None:
     """The put raises the error, not a later read."""
     with pytest.raises(SchemaError, match=reason):
