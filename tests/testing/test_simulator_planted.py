@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from support.tiers import long, slow
 
+from replikv.introspection.annotations import signature_of
 from replikv.testing.simulator.planted import CATALOGUE, find
 from replikv.testing.simulator.planted.catalogue import planted
 from replikv.testing.simulator.simulation import run
@@ -59,12 +60,12 @@ def test_every_replacement_accepts_the_arguments_of_its_original():
         target = inspect.getclosurevars(bug.plant).nonlocals
         if not inspect.isfunction(original := getattr(target["owner"], target["name"])):
             continue
-        parameters = inspect.signature(original).parameters.values()
+        parameters = signature_of(original).parameters.values()
         positional = [one for one in parameters if one.kind in (one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD)]
         named = {one.name: None for one in parameters if one.kind is one.KEYWORD_ONLY}
         checked += 1
         try:
-            inspect.signature(replacement).bind("original", *positional, **named)
+            signature_of(replacement).bind("original", *positional, **named)
         except TypeError:
             outdated.append(bug.name)
 
