@@ -15,7 +15,6 @@ from replikv.introspection.fields import MISSING, Field, InvalidValueError, inte
 from replikv.live_settings.objects import copied, copied_objects, lacks, same, update_in_place
 from replikv.live_settings.private_attributes import PrivateAttributes
 from replikv.live_settings.templates import Template, Version
-from replikv.live_settings.tracing import trace
 
 __all__ = ["Model"]
 
@@ -122,8 +121,13 @@ class Model(Template):
         self._complete(self._values, {})  # settles ``_uses_copy``
         if self._is_model:
             self._private = PrivateAttributes(
-                self._original, partial(trace, partial(self._run_hooks, inputs={}), self._original)
+                self._original, self._live, lambda private: self._complete(self._values | private, {})
             )
+            if replaced := ", ".join(self._private.replaced):
+                self._limitations.append(
+                    f"does not hold what the default factory of {replaced} returns, so bind does not recompute it:"
+                    " use model_post_init or a cached_property if it should follow the fields"
+                )
         given = getattr(self._original, "model_fields_set", ())
         for name, field in self._fields.items():
             if self._has_input_validators and same(field.default, self._values[name]):

@@ -2,14 +2,17 @@
 
 A factory may create a long-lived object, such as a connection pool, so it runs again only if a value that it reads has
 changed. As in pydantic, it runs after the fields are validated and before the hooks.
+
+An attribute that holds something else at ``bind``, such as a client that ``__init__`` was given, keeps that value.
 """
 
+import contextlib
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
 from replikv.introspection.fields import InvalidValueError, internal
-from replikv.live_settings.objects import attributes_of, copied, same, set_attribute
-from replikv.live_settings.tracing import Trace, trace
+from replikv.live_settings.objects import attributes_of, clone, copied, same, set_attribute
+from replikv.live_settings.tracing import Trace, checked_by, trace
 
 __all__ = ["PrivateAttributes"]
 
@@ -17,23 +20,44 @@ __all__ = ["PrivateAttributes"]
 class PrivateAttributes:
     """The private attributes of one bound model that are computed from its fields, in the order of declaration."""
 
-    def __init__(self, original: Any, trace_hooks: Callable[[], Trace]) -> None:
+    def __init__(
+        self, original: Any, live: Collection[str], run_hooks: Callable[[dict[str, Any]], tuple[Any, Trace]]
+    ) -> None:
+        """``run_hooks`` returns a copy of the original with these attributes, after the hooks, and their trace."""
         declared = internal(type(original), "__private_attributes__")
-        self._names = [*type(original).model_fields, *declared]
+        self._fields = type(original).model_fields
+        self._names = [*self._fields, *declared]
         self._factories = {
             name: one.default_factory for name, one in declared.items() if one.default_factory_takes_validated_data
         }
         # Everything that each factory has ever read. It only grows, so it is valid for every version of the object.
         self._reads: dict[str, set[str]] = {name: set() for name in self._factories}
-        self.initial = {name: value for name, value in attributes_of(original).items() if name in self._factories}
-        """The value of each attribute at ``bind``, before the hooks ran."""
-        if self.initial:
-            hooks = trace_hooks()
-            for name, value in self.initial.items():
-                if name in hooks.writes or (name in hooks.reads and type(value) in (list, dict, set)):
-                    self.initial[name] = self._compute(name, original)
-                else:
-                    self._note_reads(name, original)
+        self.initial: dict[str, Any] = {}
+        """The value of each recomputed attribute at ``bind``, before the hooks ran."""
+        self.replaced: list[str] = []
+        """The attributes that should follow the fields, but that do not hold their factory's result at ``bind``."""
+        before_hooks = clone(original)
+        for name, value in attributes_of(original).items():
+            if name not in self._factories:
+                continue
+            self._note_reads(name, before_hooks)
+            if self._reads[name].isdisjoint([*live, *self.initial]):
+                continue
+            with contextlib.suppress(InvalidValueError):
+                made = self._compute(name, before_hooks)
+                completed, accessed = run_hooks(self.initial | {name: made})
+                if name in accessed.writes or not same(getattr(completed, name), made):
+                    self.initial[name] = made  # the original value includes what the hooks do to it
+                elif same(value, made) or self._may_have_made(name, value, made, before_hooks):
+                    self.initial[name] = value
+            if name not in self.initial:
+                self.replaced.append(name)
+            set_attribute(before_hooks, name, self.initial.get(name, value))
+
+    def _may_have_made(self, name: str, value: Any, made: Any, settings: Any) -> bool:
+        """Return whether a value may be from a factory whose results are never equal, like two connection pools."""
+        is_assigned = any(checked_by(vars(base).get("__init__")).get(name) for base in type(settings).__mro__)
+        return type(value) is type(made) and not is_assigned and not same(made, self._compute(name, settings))
 
     def recomputed(self, settings: Any, previous: Mapping[str, Any]) -> dict[str, Any]:
         """Return the attributes for a disposable object with new fields, or raise InvalidValueError.
@@ -51,8 +75,9 @@ class PrivateAttributes:
         self._note_reads(name, settings)
         values = attributes_of(settings)
         data = {each: values[each] for each in self._visible_to(name, settings)}
+        data |= {each: copied(data[each]) for each in self._reads[name] & self._fields.keys()}
         try:
-            return self._factories[name](data | {each: copied(data[each]) for each in self._reads[name] & data.keys()})
+            return self._factories[name](data)
         except Exception as exc:
             raise InvalidValueError.of(exc) from None
 
@@ -70,6 +95,9 @@ class PrivateAttributes:
 
 class _Data(Mapping[str, Any]):
     """A factory's argument during a trace, which reads each attribute only when it is asked for."""
+
+    # This satisfies ``isinstance``. A factory that needs a real dict fails, and then counts as reading everything.
+    __class__: Any = dict
 
     def __init__(self, stand_in: object, names: Collection[str]) -> None:
         self._stand_in = stand_in

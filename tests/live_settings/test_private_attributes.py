@@ -31,6 +31,7 @@ class Upstream(BaseModel, frozen=True):
     _url: str = PrivateAttr(default_factory=lambda data: f"{data['_scheme']}://{data['host']}/")
     _health: str = PrivateAttr(default_factory=lambda data: data["_url"] + "health")
     _pool: Pool = PrivateAttr(default_factory=lambda data: Pool(data["host"]))
+    _pools: dict = PrivateAttr(default_factory=lambda data: {"main": Pool(data["host"])})
     _port: int | None = PrivateAttr(default_factory=lambda data: data["port"] if data["tls"] else None)
     _lock: object = PrivateAttr(default_factory=lambda _: threading.Lock())
     _label: str = ""
@@ -47,7 +48,7 @@ async def test_the_attributes_are_those_of_a_new_object(cluster):
         new = Upstream(**{name: value for name, value in values.items() if value is not None})
         for attribute in ("_url", "_health", "_port", "_label"):
             assert getattr(new, attribute) == getattr(upstream, attribute)
-        assert new.host == upstream._pool.host
+        assert new.host == upstream._pool.host == upstream._pools["main"].host
     assert [] == cluster.doctor()
 
 
@@ -78,6 +79,7 @@ async def test_a_value_that_the_factory_rejects_is_refused(cluster):
         lambda data: data,
         lambda data: data | {"more": 1},
         lambda data: data.get("host"),
+        lambda data: data["host"] if isinstance(data, dict) else None,
         lambda data: "{host}".format(**data),
         lambda data: lambda: data["host"],
     ],
@@ -112,6 +114,44 @@ async def test_a_hook_starts_from_the_factorys_result(cluster):
     await cluster.store.put("s/host", "new")
     assert ("new:1", ["new", 1]) == (model._url, model._hosts)
     assert [] == cluster.doctor()
+
+
+async def test_a_container_that_a_hook_only_reads_keeps_its_contents(cluster):
+    class Model(BaseModel):
+        host: str = "old"
+        limit: int = 10
+        _cache: dict = PrivateAttr(default_factory=lambda _: {})
+        _hits: dict = PrivateAttr(default_factory=lambda data: {data["host"]: 0})
+        _client: tuple = PrivateAttr(default_factory=lambda data: (data["host"], data["_cache"]))
+
+        def model_post_init(self, context):
+            assert len(self._hits) + len(self._cache) < self.limit
+
+    model = cluster.bind("s/", Model())
+    for limit in (20, 30):
+        model._hits[limit] = model._cache[limit] = 1
+        await cluster.store.put("s/limit", limit)
+    assert ({"old": 0, 20: 1, 30: 1}, {20: 1, 30: 1}) == (model._hits, model._cache)
+    await cluster.store.put("s/host", "new")
+    assert ({"new": 0}, "new") == (model._hits, model._client[0])
+    assert model._client[1] is model._cache
+
+
+@pytest.mark.parametrize("injected", ["a fake", Pool("injected")], ids=type)
+async def test_a_value_that_the_application_supplied_is_kept_and_reported(cluster, injected):
+    class Model(BaseModel):
+        host: str = "old"
+        _pool: object = PrivateAttr(default_factory=lambda data: Pool(data["host"]))
+
+        def __init__(self, pool):
+            super().__init__()
+            self._pool = pool
+
+    model = cluster.bind("s/", Model(injected))
+    await cluster.store.put("s/host", "new")
+    assert model._pool is injected
+    (finding,) = cluster.doctor()
+    assert "default factory of _pool returns, so bind does not recompute it" in finding
 
 
 @pytest.mark.parametrize("initial", [Upstream(), None])
