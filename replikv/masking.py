@@ -11,7 +11,7 @@ import re
 import traceback
 import types
 import urllib.parse
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final, Protocol
 
 from replikv.introspection.conversion import interpretations, may_be_json
@@ -60,7 +60,7 @@ _TOKEN: Final = re.compile(r"[A-Za-z0-9_.~+/=-]*")
 _COLLECTIONS: Final = (list, tuple, set, frozenset, collections.deque)
 
 _DICTS: Final = (dict, frozendict, types.MappingProxyType, collections.ChainMap, collections.UserDict)
-"""The mappings that are searched in any field. Another one, such as a store, may run any code when it is iterated."""
+"""The mappings that are searched for secrets. Another one, such as a store, may run any code when it is iterated."""
 
 type _KeyTest = Callable[[Any, Any], bool] | None
 
@@ -109,12 +109,21 @@ def without_passwords(text: str) -> str:
 
 def holds_secret(value: Any) -> bool:
     """Return whether a value is or contains a secret, whatever its field's annotation says."""
-    if type(value) in ATOMS:
-        return False
-    if library_of(type(value)):
-        return any(not f.shown or holds_secret(getattr(value, n, None)) for n, f in fields_of(value.__class__).items())
-    items = [*value, *value.values()] if isinstance(value, _DICTS) else value if isinstance(value, _COLLECTIONS) else ()
-    return any(map(holds_secret, items)) or is_secret(type(value))
+    pending, seen = [value], {}
+    while pending:
+        if type(value := pending.pop()) in ATOMS or id(value) in seen:
+            continue
+        seen[id(value)] = value  # a value may contain itself
+        if library_of(type(value)):
+            fields = fields_of(value.__class__)
+            if not all(field.shown for field in fields.values()):
+                return True
+            pending += [getattr(value, name, None) for name in fields]
+        elif type(value) not in _COLLECTIONS + _DICTS and is_secret(type(value)):
+            return True
+        elif isinstance(value, _COLLECTIONS + _DICTS):
+            pending += [*value, *value.values()] if isinstance(value, _DICTS) else value
+    return False
 
 
 def _is_short(secret: str) -> bool:
@@ -138,8 +147,8 @@ def texts_of(value: Any, *, keys: bool = False) -> Iterator[str]:
             yield value
             return
         *_, value = interpretations(value)
-    if isinstance(value, (*_COLLECTIONS, Mapping)):
-        for item in [*value.values(), *(value if keys else ())] if isinstance(value, Mapping) else value:
+    if isinstance(value, _COLLECTIONS + _DICTS):
+        for item in [*value.values(), *(value if keys else ())] if isinstance(value, _DICTS) else value:
             yield from texts_of(item, keys=keys)
     elif isinstance(value, bytes):
         yield repr(value)[2:-1]
@@ -239,7 +248,7 @@ def _add_parts(secrets: Iterable[Any], found: set[str], is_secret_key: _KeyTest)
         elif library_of(type(value)):
             for name, is_shown in _secret_fields(value.__class__):
                 _add_parts([getattr(value, name, None)], found, is_secret_key if is_shown else None)
-        elif isinstance(value, Mapping):
+        elif isinstance(value, _DICTS):
             keys = [key for key, item in [*value.items()] if is_secret_key is None or is_secret_key(key, item)]
             _add_parts([*value.values(), *keys], found, is_secret_key)
         elif isinstance(value, _COLLECTIONS):

@@ -1,5 +1,6 @@
 """Describes bound fields for people: their type, bounds, description and values."""
 
+import collections
 import contextlib
 import datetime
 import decimal
@@ -156,7 +157,7 @@ def is_in_environment(binding: Binding, one: BoundField) -> bool:
 
 def _variables_of(name: str, declaration: Any, config: Mapping[str, Any]) -> Iterator[str]:
     """Yield the environment variables from which pydantic-settings reads a top-level field."""
-    prefix, target = config["env_prefix"], config["env_prefix_target"]
+    prefix, target = config["env_prefix"], config.get("env_prefix_target", "variable")
     alias = declaration.validation_alias if config.get("validate_by_alias") is not False else None
     for choice in getattr(alias, "choices", [alias]) if alias else ():
         yield ("" if target == "variable" else prefix) + getattr(choice, "path", [choice])[0]
@@ -197,7 +198,7 @@ def _displayed_object(value: Any, depth: int, mask: Callable[[str], str]) -> Any
         return _displayed(value.root, depth - 1, mask)
     if isinstance(value, Mapping):
         return _displayed(dict(value.items()), depth, mask)
-    if isinstance(value, list | tuple | set | frozenset):
+    if isinstance(value, list | tuple | set | frozenset | collections.deque):
         items = [_displayed(item, depth - 1, mask) for item in list(value)]
         return sorted(items, key=repr) if isinstance(value, set | frozenset) else items
     if isinstance(value, datetime.timedelta):

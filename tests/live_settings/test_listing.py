@@ -173,3 +173,8 @@ async def test_the_source_is_the_environment_only_if_the_class_reads_the_variabl
             found = await Operations(cluster, None).settings()
         sources = {row["name"]: row["source"] for row in found if row["key"].startswith(f"s/{number}/")}
         assert {field: "environment" if value else "default" for field, value in shop} == sources
+
+
+async def test_a_plain_model_may_have_the_configuration_of_settings(cluster):
+    cluster.bind("s/", pydantic.create_model("Mail", __config__={"env_prefix": "MAIL_"}, port=(int, 25))())
+    assert {"port": ("default",)} == await rows(cluster, "source")

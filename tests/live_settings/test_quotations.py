@@ -15,7 +15,7 @@ from structlog.testing import capture_logs
 
 from replikv import Cluster, SchemaError
 from replikv.control.operations import Operations
-from replikv.masking import HIDDEN, error_text
+from replikv.masking import HIDDEN, error_text, holds_secret
 from replikv.recipes import Schedule
 from replikv.testing import override
 
@@ -206,3 +206,15 @@ def test_a_rejected_override_does_not_show_a_credential_in_a_frozendict():
     with pytest.raises(SchemaError) as caught, override(shop, mail=frozendict(password="swordfish")):
         pass
     assert "swordfish" not in repr([caught.value, caught.value.value])
+
+
+def test_a_credential_in_a_deque_is_masked():
+    assert HIDDEN == masked("swordfish", "servers", collections.deque([{"password": "swordfish"}]))
+
+
+def test_a_secret_is_found_in_a_value_that_contains_itself():
+    value = collections.OrderedDict()
+    value["self"] = value
+    assert not holds_secret(value)
+    value["token"] = SecretStr("swordfish")
+    assert holds_secret(value)
