@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, Any
 from replikv.introspection.annotations import alternatives
 from replikv.introspection.conversion import structured
 from replikv.introspection.fields import fields_of, is_secret, library_of
-from replikv.live_settings.unknown_entries import unknown_entries
 from replikv.machine.json_values import to_json
 
 if TYPE_CHECKING:
@@ -31,7 +30,7 @@ def find_secrets(binding: Binding, key: str, value: Any, was_secret: bool = Fals
                 yield [str(name), *path]
     elif (
         _is_declared_secret(binding, key)
-        or (was_secret and (one is None or next(unknown_entries(one.types, value), None) is not None))
+        or (was_secret and (one is None or next(one.unknown_entries(value), None) is not None))
         or to_json(binding.credentials.masked(key, value)) != to_json(value)
     ):
         yield []

@@ -4,6 +4,7 @@ No other module evaluates an annotation. Python defers that, so an application's
 type checkers import, for which a plain ``inspect.signature`` or ``typing.get_type_hints`` raises NameError.
 """
 
+import builtins
 import contextlib
 import inspect
 import sys
@@ -40,11 +41,16 @@ def signature_of(function: Callable[..., object]) -> inspect.Signature:
 def hints_of(kind: Any) -> dict[str, Any]:
     """Return the annotations of a class and its bases. Those that cannot be resolved remain forward references."""
     origin, arguments = typing.get_origin(kind) or kind, type_arguments(kind)
-    return {
-        name: substituted(evaluated(annotation, base), arguments.get(base, {}))
-        for base in reversed(origin.__mro__)
-        for name, annotation in get_annotations(base, format=Format.FORWARDREF).items()
-    }
+    hints: dict[str, Any] = {}
+    declared: dict[str, Any] = {}
+    # A TypedDict has no bases in its MRO. It repeats their annotations instead, with their type variables.
+    is_flattened = is_typed_dict(origin)
+    for base in arguments if is_flattened else reversed(origin.__mro__):
+        for name, annotation in get_annotations(base, format=Format.FORWARDREF).items():
+            if not (is_flattened and name in declared and declared[name] == annotation):
+                hints[name] = substituted(evaluated(annotation, base), arguments.get(base, {}))
+            declared[name] = annotation
+    return hints
 
 
 def is_typed_dict(kind: Any) -> bool:
@@ -68,19 +74,19 @@ def evaluated(annotation: Any, owner: Any) -> Any:
     if type(annotation) is type:
         return annotation
     names = {one.__name__: one for one in getattr(owner, "__type_params__", ())} | {owner.__name__: owner}
-    if isinstance(owner, type):
-        names |= {name: value for name, value in vars(owner).items() if _is_type(value)}
+    outer = getattr(sys.modules.get(owner.__module__), "__dict__", {})
+    if isinstance(owner, type):  # a field's default must not hide a type of the same name, as in ``date: date = None``
+        names |= {
+            name: value
+            for name, value in vars(owner).items()
+            if isinstance(value, type) or not (name in outer or name in vars(builtins))
+        }
     holder = types.SimpleNamespace(__annotations__={"it": annotation})
     if isinstance(annotation, str):  # only a class's annotation may be ``Final``
         holder.__annotations__["it"] = typing.ForwardRef(annotation, is_argument=False, is_class=True)
     with contextlib.suppress(Exception):  # evaluating an annotation runs the application's code
-        return typing.get_type_hints(holder, vars(sys.modules[owner.__module__]), names, include_extras=True)["it"]
+        return typing.get_type_hints(holder, outer, names, include_extras=True)["it"]
     return annotation
-
-
-def _is_type(value: object) -> bool:
-    """Return whether a class attribute is a type. A field's default may have the name of one."""
-    return isinstance(value, type | typing.NewType) or _is_alias(value) or typing.get_origin(value) is not None
 
 
 def is_unresolved(annotation: Any) -> bool:

@@ -107,21 +107,25 @@ def convert(annotation: Any, value: Any) -> Any:
     return value if type(value) is annotation else _Type(annotation).convert(value)
 
 
-def unknown_fields(annotation: Any, value: Any, current: object = None) -> list[tuple[str, ...]]:
+def unknown_fields(
+    annotation: Any, value: Any, current: object = None, *, extra_items: bool = True
+) -> list[tuple[str, ...]]:
     """Return the paths of the dict keys in a value that match no field, and that conversion therefore ignores.
 
     ``current`` is the object that the value changes, if any. Where there is none, pydantic and msgspec apply their own
-    rules for unknown fields. In a union, the member that fits best counts.
+    rules for unknown fields. In a union, the member that fits best counts. Unless ``extra_items`` is true, a
+    TypedDict's extra items are unknown too.
     """
-    return _Type(annotation).unknown_fields(value, current) if may_be_structured(value) else []
+    return _Type(annotation, extra_items).unknown_fields(value, current) if may_be_structured(value) else []
 
 
 class _Type:
     """An annotation, analysed once for all the items of a value. Its parts may be recursive, so they are lazy."""
 
-    def __init__(self, annotation: Any) -> None:
+    def __init__(self, annotation: Any, extra_items: bool = True) -> None:
         members = alternatives(annotation)
-        self._members = [_Member(each) for each in members]
+        self._member = functools.partial(_Member, extra_items=extra_items)
+        self._members = [self._member(each) for each in members]
         self._classes = frozenset(each for each in members if isinstance(each, type))
         self._is_any = members in ([Any], [object])
 
@@ -143,7 +147,7 @@ class _Type:
     def unknown_fields(self, value: Any, current: object = None) -> list[tuple[str, ...]]:
         members = self._members
         if current is not None and library_of(type(current)):
-            members = [*members, _Member(class_of(current))]
+            members = [*members, self._member(class_of(current))]
         elif not self._checks_fields:
             return []
         if not isinstance(value := structured(value), dict | list):
@@ -166,12 +170,13 @@ class _Type:
 class _Member:
     """A type that is not a union."""
 
-    def __init__(self, annotation: Any) -> None:
+    def __init__(self, annotation: Any, extra_items: bool) -> None:
         self._annotation = annotation
+        self._type = functools.partial(_Type, extra_items=extra_items)
         self._kind: Any = typing.get_origin(annotation) or annotation
         self._arguments = typing.get_args(annotation)
         self._library = library_of(self._kind)
-        self._extra_items = extra_items_of(annotation)
+        self._extra_items = extra_items_of(annotation) if extra_items else None
         self._is_record = bool(self._library) or typing.is_typeddict(self._kind) or self._extra_items is not None
         self._collection = _COLLECTIONS.get(self._kind) if isinstance(self._kind, type) else None
         has_own_rules = self._library in ("pydantic", "msgspec") and not forbids_extras(self._kind)
@@ -181,23 +186,23 @@ class _Member:
     def parts(self) -> list[_Type]:
         """The types of a container's keys and items."""
         if self._kind in _MAPPINGS:
-            return [_Type(each) for each in self._arguments or (Any, Any)]
-        return [_Type(each) for each in self._arguments or (Any,)] if self._collection else []
+            return [self._type(each) for each in self._arguments or (Any, Any)]
+        return [self._type(each) for each in self._arguments or (Any,)] if self._collection else []
 
     @functools.cached_property
     def _entries(self) -> dict[str, _Type]:
-        return {key: _Type(each) for key, each in entry_types(self._annotation).items()}
+        return {key: self._type(each) for key, each in entry_types(self._annotation).items()}
 
     @functools.cached_property
     def _extra(self) -> _Type | None:
         """The type of the entries that a TypedDict allows besides its own."""
-        return None if self._extra_items is None else _Type(self._extra_items)
+        return None if self._extra_items is None else self._type(self._extra_items)
 
     @functools.cached_property
     def _parameters(self) -> dict[str, _Type]:
         if not self._library:
             return self._entries
-        return {field.argument: _Type(field.annotation) for field in fields_of(self._annotation).values()}
+        return {field.argument: self._type(field.annotation) for field in fields_of(self._annotation).values()}
 
     @functools.cached_property
     def _choices(self) -> list[tuple[Any, Any]]:

@@ -34,6 +34,7 @@ from replikv.live_settings.objects import attributes_of, same, update_in_place
 from replikv.live_settings.quotations import credential_texts, declared_texts
 from replikv.live_settings.stored import Stored, StoredValues
 from replikv.live_settings.templates import Version
+from replikv.live_settings.unknown_entries import UnknownEntry, unknown_entries
 from replikv.machine.ranges import KeyRange
 from replikv.masking import HIDDEN, error_text, holds_secret, quotes, redact, texts_of
 
@@ -60,11 +61,14 @@ class BoundField(NamedTuple):
     """The field's value at ``bind``."""
     is_nested: bool
     """Whether the field holds an object whose own fields have keys, too."""
+    keeps_extra_items: bool
+    """Whether a TypedDict in the field keeps its extra items. It does unless msgspec converts it, which drops them."""
 
-    @property
-    def types(self) -> list[Any]:
-        """The field's annotation, and the class of its initial object, which may be a subclass with more fields."""
-        return [self.field.annotation, *([class_of(self.initial)] if library_of(type(self.initial)) else [])]
+    def unknown_entries(self, value: Any) -> Iterator[UnknownEntry]:
+        """Yield each distinct entry in a plain value that the field's type does not declare."""
+        # The initial object may be of a subclass with more fields.
+        kinds = [self.field.annotation, *([class_of(self.initial)] if library_of(type(self.initial)) else [])]
+        return unknown_entries(kinds, value, extra_items=self.keeps_extra_items)
 
     @property
     def may_hold_object(self) -> bool:
@@ -154,7 +158,8 @@ class Binding:
             path, value = (*above, name), getattr(settings, name, None)
             key, nested = self.key_of(path), field.nested_class(value)
             is_nested = nested is not None and (value is not None or nested not in within)
-            self.fields[key] = BoundField(path, field, value, is_nested)
+            has_struct = "msgspec" in map(library_of, [kind, *within, type(value), *types_in(field.annotation)])
+            self.fields[key] = BoundField(path, field, value, is_nested, keeps_extra_items=not has_struct)
             for spelling in ("__".join(path), variables + "__".join(path), "__".join((*above, field.argument))):
                 self.spellings[(self.prefix + spelling).lower()] = key
             if hidden or not field.shown or any(map(is_unresolved, types_in(field.type_with(value)))):
@@ -259,7 +264,7 @@ class Binding:
         """If a value has a dict key that matches no field, and is thus ignored, return a reason and its path."""
         one = self.fields[key]
         with contextlib.suppress(RecursionError):
-            for path in unknown_fields(one.field.annotation, value, one.initial)[:1]:
+            for path in unknown_fields(one.field.annotation, value, one.initial, extra_items=one.keeps_extra_items)[:1]:
                 if self.is_hidden(key):
                     return "the value has an entry that is not a field", ""
                 field = ".".join((*one.path, *path))

@@ -9,6 +9,7 @@ import itertools
 from collections.abc import Iterator
 from typing import Any, Final, Literal, NamedTuple
 
+from replikv.introspection.annotations import extra_items_of
 from replikv.introspection.conversion import convert, may_be_structured, structured
 from replikv.introspection.fields import MISSING, InvalidValueError
 from replikv.live_settings.binding import Refusal
@@ -16,7 +17,7 @@ from replikv.live_settings.effective import EffectiveValues
 from replikv.live_settings.index import BindingIndex
 from replikv.live_settings.objects import FIELDS_SET, attributes_of, copied, same
 from replikv.live_settings.stored import Stored
-from replikv.live_settings.unknown_entries import UnknownEntry, unknown_entries
+from replikv.live_settings.unknown_entries import UnknownEntry
 from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.machine.values import decode_value
 
@@ -80,7 +81,7 @@ def _dropped_entries(effective: EffectiveValues, key: str, value: Any) -> list[s
     assert used is not None
     # This runs the application's code on values that nobody has stored, and a notice is not worth the peer's failure.
     with contextlib.suppress(Exception):
-        entries = (entry for entry in unknown_entries(binding.fields[key].types, value) if not entry.is_extra)
+        entries = (entry for entry in binding.fields[key].unknown_entries(value) if not entry.is_extra)
         dropped = list(itertools.filterfalse(_is_read, itertools.islice(entries, ENTRIES_MAX)))
         if dropped and _are_read_above(effective, key, dropped):
             is_worth_it = len(dropped) > 1 and len(used.data) <= SMALL_BYTES_MAX
@@ -97,7 +98,7 @@ def _are_read_above(effective: EffectiveValues, key: str, entries: list[UnknownE
 
     def result(*, is_removed: bool) -> Any:
         value = structured(decode_value(used.data))
-        for entry in list(unknown_entries(binding.fields[key].types, value)):
+        for entry in list(binding.fields[key].unknown_entries(value)):
             if (entry.path, entry.name) in places:
                 for row in entry.rows if is_removed else entry.rows[:1]:
                     row.pop(entry.name, None)  # several members of a union may yield the same row
@@ -119,6 +120,8 @@ def _is_read(entry: UnknownEntry) -> bool:
 
     It does if a row gives another result without the entry, or with another value in it.
     """
+    if extra_items_of(entry.kind) is not None:  # msgspec has dropped it, although ``convert`` would keep it
+        return False
 
     def fields(row: dict[Any, Any]) -> dict[str, Any] | None:
         try:

@@ -8,9 +8,9 @@ from collections.abc import Collection, Mapping
 from functools import partial
 from typing import Any
 
-from replikv.introspection.annotations import extra_items_of, signature_of
+from replikv.introspection.annotations import signature_of
 from replikv.introspection.conversion import convert, first_accepted
-from replikv.introspection.fields import MISSING, InvalidValueError, internal, library_of, types_in
+from replikv.introspection.fields import MISSING, InvalidValueError, internal, library_of
 from replikv.live_settings.models import Model
 from replikv.live_settings.objects import attributes_of, same
 from replikv.live_settings.templates import Live, Template, Version
@@ -62,19 +62,12 @@ class _Dataclass(Template):
 
 
 class _Struct(Template):
-    def _prepare(self) -> None:
-        self._with_extra_items = {
-            name for name, field in self._fields.items() if any(map(extra_items_of, types_in(field.annotation)))
-        }
-
     def _convert(self, name: str, value: Any) -> Any:
         annotation = self._fields[name].type_with(self._values[name])
         if annotation is bool:  # msgspec does not accept "yes" or "on"
             return convert(bool, value)
         msgspec = importlib.import_module("msgspec")
-        made = first_accepted(partial(msgspec.convert, type=annotation, strict=False, dec_hook=convert), value)
-        # msgspec has checked the declared entries of each TypedDict, but has dropped its extra items.
-        return convert(annotation, value) if name in self._with_extra_items else made
+        return first_accepted(partial(msgspec.convert, type=annotation, strict=False, dec_hook=convert), value)
 
     def _run_hooks(self, settings: Any, inputs: Mapping[str, Any]) -> None:  # noqa: ARG002
         if hasattr(self._class, "__post_init__"):

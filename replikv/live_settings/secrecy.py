@@ -26,7 +26,7 @@ from replikv.live_settings.effective import LAST_VALID_PREFIX
 from replikv.live_settings.history import has_password, recorded_values, setting_of, was_secret
 from replikv.live_settings.index import BindingIndex
 from replikv.live_settings.objects import same
-from replikv.live_settings.unknown_entries import may_have_fields, unknown_entries
+from replikv.live_settings.unknown_entries import may_have_fields
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.machine.values import decode_value
@@ -81,7 +81,7 @@ def _is_foreign_secret(fields: list[BoundField], recorded: list[Any], refused: b
             return False
         if not fields:
             return not (type(value) is str and _LONE_URL.fullmatch(value) and has_password(value))
-        entries = [list(unknown_entries(one.types, value)) for one in fields]
+        entries = [list(one.unknown_entries(value)) for one in fields]
         if all(any(not entry.is_extra for entry in each) for each in entries):
             return True
         is_for_other_type = (refused is not None and same(value, decode_value(refused))) or (

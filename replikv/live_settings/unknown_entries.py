@@ -40,12 +40,17 @@ def may_have_fields(annotation: Any) -> bool:
     return any(map(_is_record, types_in(annotation)))
 
 
-def unknown_entries(types: list[Any], value: Any) -> Iterator[UnknownEntry]:
-    """Yield each distinct entry in a plain value that its type, which is one of ``types``, does not declare."""
-    return _find(types, [value], (), is_in_item=False)
+def unknown_entries(types: list[Any], value: Any, *, extra_items: bool) -> Iterator[UnknownEntry]:
+    """Yield each distinct entry in a plain value that its type, which is one of ``types``, does not declare.
+
+    ``extra_items`` says whether the extra items of a TypedDict count as declared.
+    """
+    return _find(types, [value], (), extra_items, is_in_item=False)
 
 
-def _find(types: list[Any], values: list[Any], path: tuple[str, ...], *, is_in_item: bool) -> Iterator[UnknownEntry]:
+def _find(
+    types: list[Any], values: list[Any], path: tuple[str, ...], extra_items: bool, *, is_in_item: bool
+) -> Iterator[UnknownEntry]:
     """Examine all the values in one place. Each has one of the ``types``."""
     if not values or not any(map(may_have_fields, types)):
         return
@@ -60,13 +65,17 @@ def _find(types: list[Any], values: list[Any], path: tuple[str, ...], *, is_in_i
         arguments = tuple(hints_of(member).values()) if is_named_tuple else typing.get_args(member)
         if is_named_tuple or (typing.get_origin(member) is tuple and Ellipsis not in arguments):
             for at, each in enumerate(arguments):
-                yield from _find([each], [row[at] for row in lists if at < len(row)], path, is_in_item=True)
+                yield from _find(
+                    [each], [row[at] for row in lists if at < len(row)], path, extra_items, is_in_item=True
+                )
         elif len(arguments) == 2 and Ellipsis not in arguments:
-            yield from _find([arguments[1]], [item for row in dicts for item in row.values()], path, is_in_item=True)
+            yield from _find(
+                [arguments[1]], [item for row in dicts for item in row.values()], path, extra_items, is_in_item=True
+            )
         else:
             item_types += arguments[:1]
-    yield from _find(item_types, [*itertools.chain.from_iterable(lists)], path, is_in_item=True)
-    records = [_Record(each, is_in_item=is_in_item) for each in members if _is_record(each)]
+    yield from _find(item_types, [*itertools.chain.from_iterable(lists)], path, extra_items, is_in_item=True)
+    records = [_Record(each, extra_items, is_in_item=is_in_item) for each in members if _is_record(each)]
     for record, rows in _by_class(records, dicts).items():
         for name in sorted(set[Any]().union(*rows), key=str):
             if (inner := record.type_of(name)) is None:
@@ -74,7 +83,7 @@ def _find(types: list[Any], values: list[Any], path: tuple[str, ...], *, is_in_i
                 yield UnknownEntry(path, name, record.kind, having, is_in_item, record.keeps_extras)
             elif may_have_fields(inner):
                 items = [row[name] for row in rows if name in row]
-                yield from _find([inner], items, (*path, name), is_in_item=is_in_item)
+                yield from _find([inner], items, (*path, name), extra_items, is_in_item=is_in_item)
 
 
 def _is_record(kind: Any) -> bool:
@@ -95,7 +104,7 @@ def _members(annotation: Any) -> Iterator[Any]:
 class _Record:
     """A class whose instances are stored as dicts."""
 
-    def __init__(self, kind: Any, *, is_in_item: bool) -> None:
+    def __init__(self, kind: Any, extra_items: bool, *, is_in_item: bool) -> None:
         self.kind = kind
         origin = typing.get_origin(kind) or kind
         config = getattr(origin, "model_config", {})
@@ -103,7 +112,7 @@ class _Record:
         takes_names = not is_in_item or config.get("populate_by_name") or config.get("validate_by_name")
         self._required = [{name} for name in getattr(origin, "__required_keys__", ())]
         self.keeps_extras = config.get("extra") == "allow"
-        self._extra = extra_items_of(kind)
+        self._extra = extra_items_of(kind) if extra_items else None
         self.entries: dict[Any, Any] = entry_types(kind)
         """Maps each name that a dict may have to its type."""
         if library_of(kind):

@@ -152,6 +152,7 @@ class Fixed(TypedDict, closed=True):
 
 
 @pytest.mark.filterwarnings("ignore::pydantic.warnings.TypedDictExtraConfigWarning")  # BaseSettings forbids extras
+@pytest.mark.parametrize("define", [kind for kind in KINDS if kind != "msgspec"], indirect=True)
 @pytest.mark.parametrize("kind", [Tiers, MoreTiers, Limits[int]], ids=str)
 async def test_a_typed_dict_keeps_and_validates_its_extra_items(cluster, define, kind):
     settings = cluster.bind("s/", define(x=(kind | None, None), tags=(Tags[kind] | None, None))())
@@ -161,6 +162,30 @@ async def test_a_typed_dict_keeps_and_validates_its_extra_items(cluster, define,
     for invalid in ({"default": 1, "gold": "many"}, {"gold": 9}):
         with pytest.raises(SchemaError, match=r"^s/x: "):
             await cluster.store.put("s/x", invalid)
+
+
+async def test_extra_items_that_msgspec_would_drop_are_refused_or_reported(cluster):
+    rule, value = msgspec.defstruct("Rule", [("tiers", Tiers | None, None)]), {"default": 1, "gold": 9}
+    cluster.bind("struct/", rule())
+    cluster.bind("s/", dataclasses.make_dataclass("Shop", [("rules", list[rule] | None, None)])())
+    with pytest.raises(SchemaError, match=r"tiers\.gold: there is no such field"):
+        await cluster.store.put("struct/tiers", value)
+    await cluster.store.put("s/rules", [{"tiers": value}])
+    (notice,) = cluster.doctor()
+    assert "the items have no field 'tiers.gold'" in notice
+
+
+async def test_a_subclass_of_a_generic_typed_dict_has_its_type_arguments(cluster):
+    class Box[T](TypedDict, extra_items=T):
+        item: T
+        label: ReadOnly[object]
+
+    class Paths(Box[Path]):
+        label: str
+
+    settings = cluster.bind("s/", dataclasses.make_dataclass("Shop", [("x", Paths | None, None)])())
+    await cluster.store.put("s/x", {"item": "a", "label": 1, "more": "b"})
+    assert {"item": Path("a"), "label": "1", "more": Path("b")} == settings.x
 
 
 async def test_a_closed_typed_dict_refuses_other_entries(cluster, define):

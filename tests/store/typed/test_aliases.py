@@ -9,7 +9,7 @@ import pydantic
 import pytest
 
 from replikv.errors import ConfigurationError, SchemaError
-from replikv.store.typed.schema import VERSION_ENTRY, Schema
+from replikv.store.typed.schema import Schema
 
 if TYPE_CHECKING:
     from logging import Logger
@@ -95,16 +95,19 @@ def test_an_alias_that_cannot_be_evaluated_is_refused():
         schema_of(Hidden)
 
 
-def test_an_annotation_in_quotes_can_name_an_alias_in_its_class():
+def test_an_annotation_in_quotes_can_use_the_names_in_its_class():
     @dataclasses.dataclass
     class Order:
         type Number = int
         Note = str | None
+        ZONE = BERLIN
 
         number: "Number"  # noqa: UP037
         note: "Note"  # noqa: UP037
+        datetime: "Annotated[datetime, ZONE] | None" = None  # noqa: UP037
 
-    assert {VERSION_ENTRY: 1, "number": 1, "note": None} == Schema(Order, 1, {}, False).encode("key", Order(1, None))
+    schema, order = Schema(Order, 1, {}, False), Order(1, None, datetime(2030, 7, 1, tzinfo=BERLIN))
+    assert repr(order) == repr(schema.decode("key", schema.encode("key", order)))
 
 
 def test_a_model_may_have_recursive_aliases_and_extra_items():
