@@ -75,11 +75,14 @@ def evaluated(annotation: Any, owner: Any) -> Any:
         return annotation
     names = {one.__name__: one for one in getattr(owner, "__type_params__", ())} | {owner.__name__: owner}
     outer = getattr(sys.modules.get(owner.__module__), "__dict__", {})
-    if isinstance(owner, type):  # a field's default must not hide a type of the same name, as in ``date: date = None``
+    if isinstance(owner, type):
+        # A field's default must not pass for a type of the same name, as in ``date: date | None = None``.
+        own = get_annotations(owner, format=Format.FORWARDREF)
         names |= {
             name: value
             for name, value in vars(owner).items()
-            if isinstance(value, type) or not (name in outer or name in vars(builtins))
+            if isinstance(value, type)
+            or not (name in outer or name in vars(builtins) or (name in own and "ClassVar" not in str(own[name])))
         }
     holder = types.SimpleNamespace(__annotations__={"it": annotation})
     if isinstance(annotation, str):  # only a class's annotation may be ``Final``

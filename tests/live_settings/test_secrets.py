@@ -2,7 +2,7 @@
 
 import dataclasses
 import json
-from typing import Annotated, Any, Literal, NamedTuple, NewType, TypedDict
+from typing import Annotated, Any, Literal, NamedTuple, NewType, Optional, TypedDict
 
 import pydantic
 import pytest
@@ -49,7 +49,13 @@ class MoreTokens(Tokens):
     pass
 
 
+@dataclasses.dataclass
+class Shadowed:
+    Dsn: "Optional[Dsn]" = None  # noqa: UP037, UP045
+
+
 SECRET = [
+    Shadowed,
     Tokens,
     MoreTokens,
     frozendict[str, SecretStr],
