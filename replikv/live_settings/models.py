@@ -12,9 +12,10 @@ from typing import Any, Final
 
 from replikv.introspection.conversion import convert, first_accepted
 from replikv.introspection.fields import MISSING, Field, InvalidValueError, internal, library_of
-from replikv.live_settings.objects import copied, copied_objects, lacks, same, update_in_place
+from replikv.live_settings.objects import copied, copied_objects, lacks, same, set_attribute, update_in_place
 from replikv.live_settings.private_attributes import PrivateAttributes
 from replikv.live_settings.templates import Template, Version
+from replikv.live_settings.tracing import Trace
 
 __all__ = ["Model"]
 
@@ -121,7 +122,7 @@ class Model(Template):
         self._complete(self._values, {})  # settles ``_uses_copy``
         if self._is_model:
             self._private = PrivateAttributes(
-                self._original, self._live, lambda private: self._complete(self._values | private, {})
+                self._original, self._live, lambda private: self._complete(self._values | private, {})[0]
             )
             if replaced := ", ".join(self._private.replaced):
                 self._limitations.append(
@@ -256,6 +257,14 @@ class Model(Template):
         return copied(self._assemble(self._converted)) if self._has_input_validators else None  # for a wrap validator
 
     # -- hooks ---------------------------------------------------------------------------------------------------------
+
+    def _complete(self, values: Mapping[str, Any], inputs: Mapping[str, Any]) -> tuple[Any, Trace]:
+        """Undo the copying of the private attributes that the hooks only read, which the application may fill."""
+        settings, accessed = super()._complete(values, inputs)
+        for name in values.keys() - self._fields.keys():
+            if same(getattr(settings, name, MISSING), values[name]):
+                set_attribute(settings, name, values[name])
+        return settings, accessed
 
     def _run_hooks(self, settings: Any, inputs: Mapping[str, Any]) -> None:
         self._target: Any = settings

@@ -3,16 +3,18 @@
 A factory may create a long-lived object, such as a connection pool, so it runs again only if a value that it reads has
 changed. As in pydantic, it runs after the fields are validated and before the hooks.
 
-An attribute that holds something else at ``bind``, such as a client that ``__init__`` was given, keeps that value.
+An attribute keeps its value from ``bind`` if ``__init__`` may have changed it, as with a client that it was given, or
+if the hooks change it in a way that cannot be repeated.
 """
 
 import contextlib
+import types
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
 from replikv.introspection.fields import InvalidValueError, internal
 from replikv.live_settings.objects import attributes_of, clone, copied, same, set_attribute
-from replikv.live_settings.tracing import Trace, checked_by, trace
+from replikv.live_settings.tracing import trace
 
 __all__ = ["PrivateAttributes"]
 
@@ -20,10 +22,8 @@ __all__ = ["PrivateAttributes"]
 class PrivateAttributes:
     """The private attributes of one bound model that are computed from its fields, in the order of declaration."""
 
-    def __init__(
-        self, original: Any, live: Collection[str], run_hooks: Callable[[dict[str, Any]], tuple[Any, Trace]]
-    ) -> None:
-        """``run_hooks`` returns a copy of the original with these attributes, after the hooks, and their trace."""
+    def __init__(self, original: Any, live: Collection[str], run_hooks: Callable[[dict[str, Any]], Any]) -> None:
+        """``run_hooks`` returns a copy of the original with these attributes, on which the hooks have run."""
         declared = internal(type(original), "__private_attributes__")
         self._fields = type(original).model_fields
         self._names = [*self._fields, *declared]
@@ -35,7 +35,7 @@ class PrivateAttributes:
         self.initial: dict[str, Any] = {}
         """The value of each recomputed attribute at ``bind``, before the hooks ran."""
         self.replaced: list[str] = []
-        """The attributes that should follow the fields, but that do not hold their factory's result at ``bind``."""
+        """The attributes that should follow the fields, but keep their value."""
         before_hooks = clone(original)
         for name, value in attributes_of(original).items():
             if name not in self._factories:
@@ -45,19 +45,16 @@ class PrivateAttributes:
                 continue
             with contextlib.suppress(InvalidValueError):
                 made = self._compute(name, before_hooks)
-                completed, accessed = run_hooks(self.initial | {name: made})
-                if name in accessed.writes or not same(getattr(completed, name), made):
-                    self.initial[name] = made  # the original value includes what the hooks do to it
-                elif same(value, made) or self._may_have_made(name, value, made, before_hooks):
-                    self.initial[name] = value
+                rebuilt = getattr(run_hooks(self.initial | {name: made}), name)
+                if same(rebuilt, value):  # if the hooks change the factory's result, they must start from that result
+                    self.initial[name] = value if same(made, value) else made
+                elif not _is_used_by_init(original, name):  # it may be a pool, or a cache that has been used
+                    again = getattr(run_hooks(self.initial | {name: value}), name)
+                    if same(again, value):
+                        self.initial[name] = value
             if name not in self.initial:
                 self.replaced.append(name)
             set_attribute(before_hooks, name, self.initial.get(name, value))
-
-    def _may_have_made(self, name: str, value: Any, made: Any, settings: Any) -> bool:
-        """Return whether a value may be from a factory whose results are never equal, like two connection pools."""
-        is_assigned = any(checked_by(vars(base).get("__init__")).get(name) for base in type(settings).__mro__)
-        return type(value) is type(made) and not is_assigned and not same(made, self._compute(name, settings))
 
     def recomputed(self, settings: Any, previous: Mapping[str, Any]) -> dict[str, Any]:
         """Return the attributes for a disposable object with new fields, or raise InvalidValueError.
@@ -91,6 +88,11 @@ class PrivateAttributes:
         """Return what pydantic passes to a factory: the fields, and the private attributes that precede its own."""
         values = attributes_of(settings)
         return [each for each in self._names[: self._names.index(name)] if each in values]
+
+
+def _is_used_by_init(model: Any, name: str) -> bool:
+    methods = [vars(base).get("__init__") for base in type(model).__mro__]
+    return any(name in each.__code__.co_names for each in methods if isinstance(each, types.FunctionType))
 
 
 class _Data(Mapping[str, Any]):

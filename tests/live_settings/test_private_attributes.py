@@ -135,6 +135,36 @@ async def test_a_container_that_a_hook_only_reads_keeps_its_contents(cluster):
     await cluster.store.put("s/host", "new")
     assert ({"new": 0}, "new") == (model._hits, model._client[0])
     assert model._client[1] is model._cache
+    model._hits["later"] = 1
+    await cluster.store.put("s/limit", 40)
+    assert {"new": 0, "later": 1} == model._hits
+
+
+async def test_a_hook_may_fill_a_container_that_holds_a_pool(cluster):
+    class Model(BaseModel):
+        host: str = "old"
+        limit: int = 10
+        _parts: dict = PrivateAttr(default_factory=lambda data: {"pool": Pool(data["host"])})
+
+        def model_post_init(self, context):
+            self._parts["limit"] = self.limit
+
+    model = cluster.bind("s/", Model())
+    pool = model._parts["pool"]
+    await cluster.store.put("s/limit", 20)
+    assert {"pool": pool, "limit": 20} == model._parts
+    await cluster.store.put("s/host", "new")
+    assert ("new", 20, []) == (model._parts["pool"].host, model._parts["limit"], cluster.doctor())
+
+
+async def test_a_nested_model_that_was_created_later_keeps_its_state(cluster):
+    shop = cluster.bind("s/", create_model("Shop", upstream=(Upstream | None, None))())
+    await cluster.store.put("s/upstream", {"host": "first"})
+    pools, lock = shop.upstream._pools, shop.upstream._lock
+    pools["added"] = None
+    await cluster.store.put("s/upstream/port", 1)
+    assert shop.upstream._pools is pools
+    assert shop.upstream._lock is lock
 
 
 @pytest.mark.parametrize("injected", ["a fake", Pool("injected")], ids=type)
@@ -152,6 +182,20 @@ async def test_a_value_that_the_application_supplied_is_kept_and_reported(cluste
     assert model._pool is injected
     (finding,) = cluster.doctor()
     assert "default factory of _pool returns, so bind does not recompute it" in finding
+
+
+async def test_an_entry_that_init_added_is_kept_and_reported(cluster):
+    class Model(BaseModel):
+        host: str = "old"
+        _headers: dict = PrivateAttr(default_factory=lambda data: {"Host": data["host"]})
+
+        def __init__(self, user):
+            super().__init__()
+            self._headers["From"] = user
+
+    model = cluster.bind("s/", Model("ann"))
+    await cluster.store.put("s/host", "new")
+    assert ("ann", 1) == (model._headers["From"], len(cluster.doctor()))
 
 
 @pytest.mark.parametrize("initial", [Upstream(), None])
