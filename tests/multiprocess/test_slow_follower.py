@@ -25,6 +25,9 @@ HELD_MAX = 64 * MIB
 async def test_a_paused_follower_costs_bounded_memory(tmp_path: Path, fills: int) -> None:
     """The follower is paused with its connections open, while far more data is written than the leader may buffer for
     it.
+
+    With or without a follower, the log also holds whatever is written while a snapshot is being taken. Each round
+    therefore waits for a snapshot, so that the result does not depend on the speed of the disk.
     """
     written = {"keys": 100, "clients": 32, "value_bytes": 64 * 1024}
     async with running_processes(tmp_path, settings=SETTINGS) as group:
@@ -35,6 +38,7 @@ async def test_a_paused_follower_costs_bounded_memory(tmp_path: Path, fills: int
         group[follower].signal(signal.SIGSTOP)
         for _ in range(fills):
             await group[leader].call("fill", **written)
+            await group[leader].call("snapshot")
         held = await group[leader].call("resident_bytes") - before
         group[follower].signal(signal.SIGCONT)
         assert held < HELD_MAX
