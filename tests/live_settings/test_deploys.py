@@ -29,6 +29,8 @@ from typing_extensions import TypedDict
 from replikv import SchemaError
 from replikv.control.operations import Operations
 
+needs_both_typed_dicts = pytest.mark.not_in_wine("there, the TypedDict of typing_extensions stands in for typing's")
+
 
 class Rule(BaseModel):
     share: int = 100
@@ -140,7 +142,7 @@ ROW = {"percent": 5}
         (list[Rule], [{"share": 1}, ROW], "percent"),
         (list[Rule], json.dumps([ROW]), "percent"),
         (list[StructRule], [{"type": "StructRule"} | ROW], "percent"),
-        (list[DictRule], [ROW], "percent"),
+        pytest.param(list[DictRule], [ROW], "percent", marks=needs_both_typed_dicts),
         (list[Regional | Rule], [ROW], "percent"),
         (list[Pair], [["a", ROW]], "percent"),
         (list[Stamped], [ROW], "percent"),
@@ -289,6 +291,7 @@ async def everything_shown(cluster):
     return json.dumps(shown)
 
 
+@needs_both_typed_dicts
 async def test_a_secret_stays_hidden_from_a_release_without_its_field(autojump_clock):
     async with running("ab") as peers:
         new, old = peers.all
