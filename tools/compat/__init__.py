@@ -1,3 +1,0 @@
-"""The parts of tools/compatibility.py."""
-
-CONFIGURATION = "tests/compatibility.toml"
