@@ -19,5 +19,5 @@ Start reading at ``node.py``, which is the core's interface. The other modules a
 - ``reads.py``: linearizable reads, using ReadIndex or a leader lease.
 - ``membership.py``, ``changer.py``, ``reconfiguration.py``: the members, the steps between two configurations, and
   changes in the log.
-- ``errors.py``, ``invariants.py``: the reasons for refusing a proposal, and the invariants that tests check.
+- ``errors.py``: the reasons for refusing a proposal.
 """

@@ -16,13 +16,13 @@ from logs import all_entries, indexes
 from replikv.raft import replication
 from replikv.raft.core import Config, Raft
 from replikv.raft.entries import NO_NODE, Entry, EntryKind, HardState
-from replikv.raft.invariants import Invariants
 from replikv.raft.membership import Membership
 from replikv.raft.messages import AppendEntries, AppendEntriesResponse, Message, RequestVoteResponse
 from replikv.raft.node import RawNode
 from replikv.raft.reads import ReadState
 from replikv.raft.roles import Role
 from replikv.raft.stable import MemoryStorage, Write
+from replikv.testing.simulator.raft_invariants import Invariants
 
 SHIPPED: Mapping[str, Any] = {"pre_vote": True, "check_quorum": True, "piggyback_commit": True}
 """The options that every real peer enables. ``Config`` leaves them disabled by default, as etcd does."""

@@ -30,7 +30,6 @@ from network import Peer
 
 from replikv.raft.entries import NO_NODE, Entry, EntryKind, SnapshotMetadata
 from replikv.raft.errors import ProposalDroppedError
-from replikv.raft.invariants import Invariants
 from replikv.raft.membership import Membership, MembershipChange, Transition
 from replikv.raft.messages import (
     AppendEntries,
@@ -47,6 +46,7 @@ from replikv.raft.messages import (
     TransferLeadership,
 )
 from replikv.raft.progress import ProgressState
+from replikv.testing.simulator.raft_invariants import Invariants
 
 OPTIONS = {
     "election": ("election_ticks", int),

@@ -19,10 +19,10 @@ from restartable import Node, State
 
 from replikv.raft.entries import NO_NODE, EntryKind, SnapshotMetadata
 from replikv.raft.errors import ProposalDroppedError
-from replikv.raft.invariants import Invariants
 from replikv.raft.membership import ChangeKind, MemberChange, Membership, MembershipChange, Transition
 from replikv.raft.messages import HeartbeatResponse, InstallSnapshot, Message, RequestVote
 from replikv.raft.roles import Role
+from replikv.testing.simulator.raft_invariants import Invariants
 
 NODES = "12345"
 STEPS = 400

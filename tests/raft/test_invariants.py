@@ -13,11 +13,11 @@ from replikv.errors import InternalError
 from replikv.raft import replication
 from replikv.raft.core import Raft
 from replikv.raft.entries import Entry, EntryKind, HardState
-from replikv.raft.invariants import Invariants, majorities_meet
 from replikv.raft.membership import ChangeKind, MemberChange, Membership, MembershipChange
 from replikv.raft.messages import AppendEntriesResponse, Heartbeat, Message, RequestVote, RequestVoteResponse
 from replikv.raft.reads import ReadState
 from replikv.raft.roles import Role
+from replikv.testing.simulator.raft_invariants import Invariants, majorities_meet
 
 
 @pytest.fixture

@@ -7,12 +7,12 @@ no visible effect in a thousand runs, yet it makes an unsafe commit possible.
 from collections.abc import Mapping
 
 from replikv.raft.core import Raft
-from replikv.raft.invariants import Invariants
 from replikv.raft.membership import Membership
 from replikv.raft.messages import Message, RequestVote, RequestVoteResponse
 from replikv.raft.quorum import VoteResult, joint_vote_result
 from replikv.raft.roles import Role
 from replikv.raft.stable import StableStorage
+from replikv.testing.simulator.raft_invariants import Invariants
 from replikv.testing.simulator.world import violated
 
 __all__ = ["ElectionInvariants", "is_majority"]

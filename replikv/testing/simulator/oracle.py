@@ -1,7 +1,7 @@
 """Cluster-wide invariants for Raft cores, disks, state machines and clients, checked on every event.
 
-tests/README.md lists them all. The Raft core's invariants are in ``replikv/raft/invariants.py``, election
-invariants in ``election_invariants.py``, lease invariants in ``lease_invariants.py``, ``expiry_invariants.py`` and
+tests/README.md lists them all. The Raft core's invariants are in ``raft_invariants.py``, election invariants in
+``election_invariants.py``, lease invariants in ``lease_invariants.py``, ``expiry_invariants.py`` and
 ``read_leases.py``, and the remaining checks in ``rules/``.
 """
 
