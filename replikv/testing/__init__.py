@@ -16,7 +16,6 @@ To check that your implementation of an interface meets its contract, subclass a
 
 - :mod:`~replikv.testing.machine_suite`: for state machines
 - :mod:`~replikv.testing.transport_suite`: for transports
-- :mod:`~replikv.testing.storage_suite`: for replikv's own storage backends (Cluster does not accept custom ones)
 
 To inject faults into your own tests:
 

@@ -115,9 +115,7 @@ def test_the_simulator_runs(system: str) -> None:
 @pytest.mark.slow_cases("windows")
 @systems
 def test_the_storage_suite_passes(system: str, tmp_path: Path) -> None:
-    """This is the public storage test suite, minus the crashes that leave a file open, which cannot happen on these
-    systems.
-    """
+    """This leaves out the crashes that leave a file open, which cannot happen on these systems."""
     suite = TESTS / "storage" / "test_storage_suite.py"
     run_pytest(system, tmp_path, "-k", "OfTinySegments and not half_a", suite)
 

@@ -5,12 +5,12 @@ import importlib
 
 import pytest
 from support.mixed_releases import release
+from support.storage_suite import take_snapshot
 
 from replikv.raft.entries import SnapshotMetadata
 from replikv.raft.membership import Membership
 from replikv.storage.base import Identity
 from replikv.storage.disk import DiskStorage
-from replikv.testing.storage_suite import take_snapshot
 
 MEMBERSHIP = Membership.of_voters({"a": "a:1"})
 

@@ -4,12 +4,12 @@ from pathlib import Path
 from random import Random
 
 import pytest
+from support.storage_suite import DurableStorageSuite, StorageSuite
 
 from replikv.storage.base import Storage
 from replikv.storage.disk import DiskStorage
 from replikv.storage.memory import VolatileStorage
 from replikv.testing.simulated_disk import SimulatedDisk
-from replikv.testing.storage_suite import DurableStorageSuite, StorageSuite
 
 
 class RealDiskSuite(DurableStorageSuite):

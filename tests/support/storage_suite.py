@@ -1,7 +1,5 @@
 """Contract tests for storage backends. Subclass a suite, implement ``open_storage``, and run it with pytest.
 
-The suites are meant for developing replikv's own backends, since Cluster does not accept custom ones.
-
 ::
 
     class TestMyStorage(DurableStorageSuite):
