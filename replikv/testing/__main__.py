@@ -23,7 +23,6 @@ from replikv.testing.chaos.command import INTERRUPTED, add_arguments, run_comman
 from replikv.testing.linearizability import write_history
 from replikv.testing.simulator.chaos import FAULTS
 from replikv.testing.simulator.options import FIELDS, Options
-from replikv.testing.simulator.planted import CATALOGUE, planted
 from replikv.testing.simulator.reach import RULES
 from replikv.testing.simulator.shrinking import shrink
 from replikv.testing.simulator.simulation import Report, Simulation, run
@@ -95,9 +94,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
         "--commands",
         metavar="MODULE:FUNCTION",
         help="a function that takes a random.Random and returns a command (default: CLASS.commands from --machine)",
-    )
-    simulate.add_argument(
-        "--planted", choices=sorted(CATALOGUE), metavar="BUG", help="plant this bug in the code for the run"
     )
     simulate.add_argument("--transcript", action="store_true", help="print every event of each run, one per line")
     simulate.add_argument(
@@ -181,13 +177,11 @@ def _setting(text: str) -> tuple[str, str]:
     return name, value
 
 
-def command_of(options: Options, bug: str | None = None) -> str:
+def command_of(options: Options) -> str:
     """Return the command line that reproduces a run and prints its transcript."""
     words = ["python", "-m", "replikv.testing", "simulate", "--seeds", str(options.seed)]
     for name, value in options.differences().items():
         words += [f"--{name}", value] if name in _NAMED else ["--set", f"{name}={value}"]
-    if bug is not None:
-        words += ["--planted", bug]
     return shlex.join([*words, "--transcript"])
 
 
@@ -203,14 +197,13 @@ def _write_runs(seeds: range, values: dict[str, str], options: argparse.Namespac
             sys.stdout.write(f"{report.options}\n")
             sys.stdout.writelines(f"{line}\n" for line in report.transcript or ())
         elif report.failure is not None:
-            sys.stdout.write(f"seed {seed}: {report.failure}\n  {command_of(report.options, options.planted)}\n")
+            sys.stdout.write(f"seed {seed}: {report.failure}\n  {command_of(report.options)}\n")
         failed |= report.failure is not None
     return int(failed)
 
 
 def _run_seed(seed: int, values: dict[str, str], options: argparse.Namespace, drawn: Options | None = None) -> Report:
-    with planted(options.planted):
-        return run((drawn or Options.draw(seed)).with_values(values), transcript=options.transcript)
+    return run((drawn or Options.draw(seed)).with_values(values), transcript=options.transcript)
 
 
 def _run_with_files(seed: int, values: dict[str, str], options: argparse.Namespace) -> Report:
@@ -283,7 +276,7 @@ def _simulate(seeds: range, values: dict[str, str], options: argparse.Namespace)
     if terminal:
         sys.stderr.write("\n")
     for report in failures[:_FAILURES_MAX]:
-        _print_failure(report, options, small=not (options.no_shrink or stopped))
+        _print_failure(report, small=not (options.no_shrink or stopped))
     _print_summary(done, simulated_s, time.monotonic() - began, counts, len(failures))
     unreached = sorted(name for name in RULES if not counts[name]) if options.all_rules else []
     if unreached:
@@ -337,21 +330,20 @@ def _reports(
         if options.seconds is not None and time.monotonic() - began >= options.seconds:
             break
         with _sigint_blocked():  # submit() may start a worker
-            waiting.append(pool.submit(run_seed, seed, values, options.planted))
+            waiting.append(pool.submit(run_seed, seed, values))
         if len(waiting) >= _SEEDS_AHEAD * options.jobs:
             yield waiting.popleft().result()
     while waiting:
         yield waiting.popleft().result()
 
 
-def _print_failure(report: Report, options: argparse.Namespace, *, small: bool) -> None:
+def _print_failure(report: Report, *, small: bool) -> None:
     write = sys.stdout.write
-    write(f"seed {report.options.seed}: {report.failure}\n  {command_of(report.options, options.planted)}\n")
+    write(f"seed {report.options.seed}: {report.failure}\n  {command_of(report.options)}\n")
     if not small:
         return
-    with planted(options.planted):
-        shrunk = run(shrink(report).options, transcript=True)
-    write(f"  smaller: {shrunk.failure}\n  {command_of(shrunk.options, options.planted)}\n")
+    shrunk = run(shrink(report).options, transcript=True)
+    write(f"  smaller: {shrunk.failure}\n  {command_of(shrunk.options)}\n")
     for line in (shrunk.transcript or [])[-_LINES:]:
         write(f"    {line}\n")
 

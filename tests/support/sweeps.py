@@ -14,9 +14,10 @@ from pathlib import Path
 
 from replikv.testing.__main__ import command_of
 from replikv.testing.simulator import Options
+from replikv.testing.simulator.planted import planted
 from replikv.testing.simulator.workers import init_worker, run_seed
 
-DEPENDENCIES = ("trio", "cbor2", "sortedcontainers", "structlog")
+DEPENDENCIES = ("trio", "outcome", "cbor2", "sortedcontainers", "structlog")
 
 
 def fingerprint(package: Path) -> str:
@@ -52,7 +53,8 @@ def exit_with_parent():
 
 def simulate(seed, values, bug):
     try:
-        report = run_seed(seed, values, bug)
+        with planted(bug):
+            report = run_seed(seed, values)
     except Exception:  # a bug in the simulator must not stop the sweep at this seed every time it is resumed
         failure, counts = traceback.format_exc(), {}
     else:

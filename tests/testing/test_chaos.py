@@ -27,7 +27,7 @@ from replikv.testing.chaos.nemesis import FAULTS, Nemesis
 from replikv.testing.chaos.nodes import Node, Nodes
 from replikv.testing.linearizability.__main__ import main as check_file
 from replikv.testing.proxy import Faults
-from replikv.testing.simulator.planted import CATALOGUE
+from replikv.testing.simulator.planted import planted_in_children
 
 SEED = int(os.environ.get("REPLIKV_CHAOS_SEED", "1"))
 SHORT_S = 6.0
@@ -127,9 +127,10 @@ async def test_planted_bugs_are_detected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bug: str, faults: Callable[[Nemesis], object], finding: str
 ) -> None:
     """The checks detect bugs in real processes, so a run without a violation means something."""
-    assert bug in CATALOGUE
+    for name, value in planted_in_children(bug, tmp_path).items():
+        monkeypatch.setenv(name, value)
     monkeypatch.setattr(Nemesis, "run", faults)
-    report = await run(Options(directory=tmp_path / "run", seconds=SCRIPT_TIMEOUT_S, planted=bug))
+    report = await run(Options(directory=tmp_path / "run", seconds=SCRIPT_TIMEOUT_S))
     assert any(re.search(finding, failure) for failure in report.failures), describe(report)
 
 

@@ -14,7 +14,6 @@ import trio
 from replikv.testing.chaos.judge import judge
 from replikv.testing.chaos.options import Options
 from replikv.testing.chaos.run import Report, run
-from replikv.testing.simulator.planted import CATALOGUE
 
 __all__ = ["INTERRUPTED", "add_arguments", "describe", "run_command"]
 
@@ -38,9 +37,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--dir", type=Path, metavar="DIR", help="new or empty output directory (default: a temporary one)"
-    )
-    parser.add_argument(
-        "--planted", choices=sorted(CATALOGUE), metavar="BUG", help="plant this bug in the code for the run"
     )
     parser.add_argument(
         "--judge", type=Path, metavar="DIR", help="recheck the files of an earlier run instead of starting a new one"
@@ -68,7 +64,6 @@ def run_command(arguments: argparse.Namespace) -> int:
                 seed=seed,
                 clients=arguments.clients,
                 pause_s=arguments.pause,
-                planted=arguments.planted,
             )
             if directory is _TEMPORARY:
                 directory = Path(tempfile.mkdtemp(prefix="replikv-chaos-"))

@@ -10,7 +10,6 @@ cannot notice this, but is terminated by SIGHUP instead: it is alone in its proc
 when the parent exits.
 """
 
-import contextlib
 import functools
 import json
 import logging
@@ -167,12 +166,7 @@ def main() -> int:
     )
     arguments = json.loads(sys.argv[1])
     try:
-        with contextlib.ExitStack() as stack:
-            if arguments["planted"] is not None:
-                from replikv.testing.simulator.planted import planted  # noqa: PLC0415  # slow import (simulator)
-
-                stack.enter_context(planted(arguments["planted"]))
-            trio.run(serve, arguments)
+        trio.run(serve, arguments)
     except ReplikvError as exc:
         send({"ended": type(exc).__name__, "text": str(exc)})
         return 1

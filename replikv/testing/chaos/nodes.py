@@ -217,7 +217,6 @@ class Nodes:
             "full": None if node.disk.mounted else str(node.disk.flag),
             "hangs": str(node.disk.hangs),
             "load": {**load, "seed": options.seed},
-            "planted": options.planted,
         }
         node.starts += 1
         node.was_full = node.disk.flag.exists()

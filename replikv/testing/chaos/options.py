@@ -36,8 +36,6 @@ class Options:
     are needed because few operations succeed during faults, and it takes successful operations to reveal a bug."""
     mount: bool = True
     """Whether to mount a separate file system for each disk, if the OS allows it."""
-    planted: str | None = None
-    """A bug from the simulator's catalogue to plant in every process. If the name is unknown, no process starts."""
     calm_s: float = 60.0
     """How long the cluster may take to recover after the last fault."""
     check_s: float = 600.0
@@ -60,4 +58,5 @@ class Options:
     def load(cls, directory: Path) -> Options:
         """Read the options of an earlier run. Raise OSError or ValueError if they are unreadable or invalid."""
         fields: dict[str, Any] = json.loads((directory / "options.json").read_text("utf-8"))
-        return cls(**{**fields, "directory": directory})
+        known = {field.name: fields[field.name] for field in dataclasses.fields(cls) if field.name in fields}
+        return cls(**{**known, "directory": directory})

@@ -8,7 +8,6 @@ import gc
 import signal
 
 from replikv.testing.simulator.options import Options
-from replikv.testing.simulator.planted import planted
 from replikv.testing.simulator.simulation import Report, run
 
 __all__ = ["init_worker", "run_seed"]
@@ -24,8 +23,7 @@ def init_worker() -> None:
     gc.set_threshold(20_000)
 
 
-def run_seed(seed: int, values: dict[str, str], bug: str | None) -> Report:
-    """Run the simulation for one seed, with ``bug`` planted if it is not None."""
-    with planted(bug):
-        report = run(Options.draw(seed).with_values(values))
+def run_seed(seed: int, values: dict[str, str]) -> Report:
+    """Run the simulation for one seed."""
+    report = run(Options.draw(seed).with_values(values))
     return dataclasses.replace(report, history=[], streams=[])  # too large to send between processes

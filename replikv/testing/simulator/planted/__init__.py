@@ -14,9 +14,17 @@ Each module contains the bugs for one component of a peer.
 import importlib
 import pkgutil
 
-from replikv.testing.simulator.planted.catalogue import CATALOGUE, Bug, bug, find, planted, replaces
+from replikv.testing.simulator.planted.catalogue import (
+    CATALOGUE,
+    Bug,
+    bug,
+    find,
+    planted,
+    planted_in_children,
+    replaces,
+)
 
-__all__ = ["CATALOGUE", "Bug", "bug", "find", "planted", "replaces"]
+__all__ = ["CATALOGUE", "Bug", "bug", "find", "planted", "planted_in_children", "replaces"]
 
 for _module in pkgutil.iter_modules(__path__):
     importlib.import_module(f"{__name__}.{_module.name}")

@@ -3,14 +3,28 @@
 import contextlib
 import dataclasses
 import functools
+import os
 from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
 from typing import Any, Final
 
 from replikv.testing.simulator.options import FAULT_GROUPS, Options
 from replikv.testing.simulator.patching import Patch
 from replikv.testing.simulator.simulation import Report, run
 
-__all__ = ["CATALOGUE", "LAGGING", "NO_FAULTS", "SMALL", "Bug", "Original", "bug", "find", "planted", "replaces"]
+__all__ = [
+    "CATALOGUE",
+    "LAGGING",
+    "NO_FAULTS",
+    "SMALL",
+    "Bug",
+    "Original",
+    "bug",
+    "find",
+    "planted",
+    "planted_in_children",
+    "replaces",
+]
 
 type Plant = Callable[[Patch], None]
 type Original = Callable[..., Any]
@@ -106,6 +120,18 @@ def planted(name: str | None) -> Iterator[Bug | None]:
         if entry is not None:
             entry.plant(patch)
         yield entry
+
+
+def planted_in_children(name: str, directory: Path) -> dict[str, str]:
+    """Return the environment variables that plant the named bug in new Python processes, and in their children.
+
+    The bug is planted by a ``sitecustomize`` module, which is written to ``directory``.
+    """
+    (directory / "sitecustomize.py").write_text(
+        f"from {__name__} import CATALOGUE, Patch\nCATALOGUE[{CATALOGUE[name].name!r}].plant(Patch())\n", "utf-8"
+    )
+    paths = [directory, Path(__file__).parents[2], *filter(None, [os.environ.get("PYTHONPATH")])]
+    return {"PYTHONPATH": os.pathsep.join(map(str, paths))}
 
 
 def find(name: str, seeds: Iterable[int] | None = None) -> Report | None:
