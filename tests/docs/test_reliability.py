@@ -3,8 +3,7 @@
 import re
 
 from support.pages import ROOT, blocks_of
-
-from replikv.testing.simulator.planted import CATALOGUE
+from support.planted import CATALOGUE
 
 GUIDE = "tests/README.md"
 MIXED_VERSIONS = "tests/mixed-versions.md"

@@ -14,8 +14,8 @@ from pathlib import Path
 
 from replikv.testing.__main__ import command_of
 from replikv.testing.simulator import Options
-from replikv.testing.simulator.planted import planted
 from replikv.testing.simulator.workers import init_worker, run_seed
+from support.planted import planted
 
 DEPENDENCIES = ("trio", "outcome", "cbor2", "sortedcontainers", "structlog")
 

@@ -18,6 +18,7 @@ from pathlib import Path
 
 import pytest
 import trio
+from support.planted import planted_in_children
 from support.tiers import long
 
 from replikv.testing.__main__ import main
@@ -27,7 +28,6 @@ from replikv.testing.chaos.nemesis import FAULTS, Nemesis
 from replikv.testing.chaos.nodes import Node, Nodes
 from replikv.testing.linearizability.__main__ import main as check_file
 from replikv.testing.proxy import Faults
-from replikv.testing.simulator.planted import planted_in_children
 
 SEED = int(os.environ.get("REPLIKV_CHAOS_SEED", "1"))
 SHORT_S = 6.0

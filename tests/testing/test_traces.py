@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 import trio
 from support.clusters import running
+from support.planted import planted
 from support.tiers import long, slow
 
 from replikv.peer.bootstrap.disk_rollback import RollbackCheck
@@ -25,7 +26,6 @@ from replikv.raft.roles import Role
 from replikv.testing.__main__ import main
 from replikv.testing.simulator import Options, run
 from replikv.testing.simulator.options import RATES
-from replikv.testing.simulator.planted import planted
 from replikv.testing.traces import Verdict, check_trace, tracing
 from replikv.testing.traces.format import NodeNumbers
 

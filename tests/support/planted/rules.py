@@ -9,8 +9,8 @@ from replikv.peer.membership.admission import Admission
 from replikv.peer.membership.changes import MembershipChanges
 from replikv.peer.placement import LeaderPlacement
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import SMALL, Original, bug, replaces
 from replikv.transport.base import Hello
+from support.planted.catalogue import SMALL, Original, bug, replaces
 
 _IDLE_PODS: Final = {"start": "expect", "ephemeral": 1, "warm": 1, "clients": 0, "chaos_s": 1}
 

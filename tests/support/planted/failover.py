@@ -6,7 +6,7 @@ from replikv.raft import elections, failover
 from replikv.raft.core import Raft
 from replikv.raft.entries import NO_NODE
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import SMALL, Original, bug, replaces
+from support.planted.catalogue import SMALL, Original, bug, replaces
 
 _FAST: Final = SMALL | {"delay_s": 0.001, "jitter_s": 0.001, "write_s": 0.001, "election_heartbeats": 10}
 

@@ -13,7 +13,7 @@ from replikv.peer.leases.handover import LeaseHandover
 from replikv.peer.leases.server import LeaseServer
 from replikv.storage.lease_notes import LeaseNotes
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import SMALL, Original, bug, replaces
+from support.planted.catalogue import SMALL, Original, bug, replaces
 
 _WRITERS: Final = SMALL | {"clients": 0, "watchers": 0, "ttl_writers": 2}
 _DRILL: Final[dict[str, object]] = {"focus": "drills", "drills": 1, "expiry_drill": True, "peers": 3, "spares": 0}

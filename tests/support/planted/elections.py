@@ -14,7 +14,7 @@ from replikv.raft.quorum import VoteResult
 from replikv.raft.roles import Role
 from replikv.raft.stable import MemoryStorage
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import SMALL, Original, bug, replaces
+from support.planted.catalogue import SMALL, Original, bug, replaces
 
 
 @bug()

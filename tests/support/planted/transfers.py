@@ -11,7 +11,7 @@ from replikv.peer.snapshots.coordinator import SnapshotCoordinator
 from replikv.peer.snapshots.receiving import PartialSnapshot, SnapshotReceiver
 from replikv.peer.snapshots.sending import SendSlots
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import LAGGING, Original, bug, replaces
+from support.planted.catalogue import LAGGING, Original, bug, replaces
 
 
 @bug()

@@ -10,7 +10,7 @@ from replikv.raft.progress import Tracker
 from replikv.raft.quorum import committed_index, vote_result
 from replikv.raft.stable import MemoryStorage
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import SMALL, Original, bug, replaces
+from support.planted.catalogue import SMALL, Original, bug, replaces
 
 
 @bug(seeds=100)

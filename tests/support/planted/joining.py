@@ -12,9 +12,9 @@ from replikv.peer.runtime import Runtime
 from replikv.storage import disk
 from replikv.storage.meta import remove_incarnation
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import SMALL, Original, bug, replaces
 from replikv.transport.base import Hello
 from replikv.transport.refusals import Refused
+from support.planted.catalogue import SMALL, Original, bug, replaces
 
 
 @bug()

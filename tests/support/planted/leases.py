@@ -7,7 +7,7 @@ from replikv.machine.record import Record
 from replikv.peer.leases.server import LeaseServer
 from replikv.peer.network.protocol import LeaseRequests
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import Original, bug, replaces
+from support.planted.catalogue import Original, bug, replaces
 
 
 @bug()

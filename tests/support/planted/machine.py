@@ -16,7 +16,7 @@ from replikv.machine.sessions import Sessions
 from replikv.peer.applier import Applier
 from replikv.store.watches.selection import Selection
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import Original, bug, replaces
+from support.planted.catalogue import Original, bug, replaces
 
 
 @bug()

@@ -21,7 +21,7 @@ from replikv.storage.snapshotter import Snapshotter
 from replikv.storage.wal import Wal
 from replikv.testing.simulated_disk import SimulatedDisk
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import LAGGING, SMALL, Original, bug, replaces
+from support.planted.catalogue import LAGGING, SMALL, Original, bug, replaces
 
 _TORN_WRITES: Final = SMALL | {"cuts_in_writes": 2.0, "clients": 8, "think_s": 0.02, "write_s": 0.05}
 """Power failures while frames are large enough to span sectors."""

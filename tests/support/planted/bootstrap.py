@@ -9,8 +9,8 @@ from replikv.peer.membership.initial_members import initial_membership
 from replikv.peer.network import connections
 from replikv.raft.membership import Membership
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import SMALL, Original, bug, replaces
 from replikv.transport.base import Hello
+from support.planted.catalogue import SMALL, Original, bug, replaces
 
 
 @bug()

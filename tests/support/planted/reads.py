@@ -8,7 +8,7 @@ from replikv.raft.core import Raft
 from replikv.raft.reads import ReadLease
 from replikv.raft.roles import Role
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import SMALL, Original, bug, replaces
+from support.planted.catalogue import SMALL, Original, bug, replaces
 
 
 @bug()

@@ -13,7 +13,7 @@ from replikv.raft.progress import Progress, ProgressState
 from replikv.raft.roles import Role
 from replikv.raft.unstable import Unstable
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import SMALL, Original, bug, replaces
+from support.planted.catalogue import SMALL, Original, bug, replaces
 
 
 @bug()

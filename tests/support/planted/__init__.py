@@ -14,7 +14,7 @@ Each module contains the bugs for one component of a peer.
 import importlib
 import pkgutil
 
-from replikv.testing.simulator.planted.catalogue import (
+from support.planted.catalogue import (
     CATALOGUE,
     Bug,
     bug,
