@@ -304,7 +304,7 @@ class Writer:
         elif self.api.is_blocking:
             bases = f"{self.use(f'{package}.mapping', 'Map')}[WrappedT, T]"
         else:
-            bases = f"{self.use(f'{package}.base', 'Wrapper')}[WrappedT], {self.use('replikv.store.hints', 'Hints')}"
+            bases = f"{self.use(f'{package}.base', 'Wrapper')}[WrappedT]"
         variables = f"WrappedT: {self.use(parent, module)}.{base}{', T' if bases.endswith(', T]') else ''}"
         docstring = f'    """The members that {first} and {second} share."""'
         return [_class_source(f"{base}[{variables}]({bases})", docstring, shared)]

@@ -6,7 +6,6 @@ from typing import Any, cast
 
 from replikv.blocking.base import Wrapper
 from replikv.store.arguments import check_mapping
-from replikv.store.hints import Hints
 from replikv.store.leases import KEEP, HeldLease
 from replikv.store.lowlevel.records import survives_clear
 from replikv.store.lowlevel.watches import calling_through, underlying_store
@@ -15,7 +14,7 @@ from replikv.store.typed.typed import TypedStore
 __all__ = ["Map"]
 
 
-class Map[WrappedT, V](Wrapper[WrappedT], Hints, MutableMapping[str, V]):
+class Map[WrappedT, V](Wrapper[WrappedT], MutableMapping[str, V]):
     """The base class of ``Store`` and ``TypedStore``, which adds the dict methods that only a blocking API can offer.
 
     ``store[key] = value`` and ``del store[key]`` return once a majority of voters has the change on disk.

@@ -16,7 +16,6 @@ from replikv.peer.replicator import Replicator
 from replikv.process.forks import ProcessLocal
 from replikv.store.arguments import RAISE, check_count, check_key, range_of
 from replikv.store.entry import Entry, entry_of
-from replikv.store.hints import Hints
 from replikv.store.link import Link
 from replikv.store.scans import Scan, count_all, count_slowly
 from replikv.store.seqlock import read_consistent, record_during_change, wait_for_writer
@@ -25,7 +24,7 @@ from replikv.store.views import Items, Keys, Rows, Values
 __all__ = ["LocalMap", "LocalReads"]
 
 
-class LocalReads(Hints, ProcessLocal):
+class LocalReads(ProcessLocal):
     """Thread-safe reads of the local replica's current state.
 
     Every method raises ClusterClosedError while the cluster is not running.
