@@ -45,6 +45,7 @@ from replikv.peer.membership.messages import (
     encode_request,
 )
 from replikv.peer.network.protocol import MalformedFrameError
+from replikv.peer.releases import release_refusal
 from replikv.peer.snapshots.channel import TransferError
 from replikv.peer.snapshots.receiving import receive_initial_snapshot
 from replikv.peer.snapshots.references import ReferenceLoader, is_reference
@@ -216,6 +217,8 @@ class Joiner:
             elif (reason := self._other_cluster(answer)) is not None:
                 foreign.append(f"{address} refused {self._node_id}: {reason}")
                 self._record_denial(address, Denied(Denial.ELSEWHERE, reason))
+            elif (denied := _unsupported(answer)) is not None:
+                self._record_denial(address, denied)
             else:
                 chosen[address] = "" if answer is None else answer.attributes.get(ORIGIN, "")
         if foreign and not chosen and self._recognizes is None and (len(foreign) == len(found) or self.is_slow):
@@ -298,7 +301,7 @@ class Joiner:
                 answers[address] = OSError(f"{address} leads to this peer itself")
             elif theirs is not None and not theirs.cluster_id:
                 answers[address] = OSError(f"{address} is waiting for more processes to bootstrap a cluster")
-            elif self._other_cluster(theirs) is None:
+            elif self._other_cluster(theirs) is None and _unsupported(theirs) is None:
                 nursery.cancel_scope.deadline = min(
                     nursery.cancel_scope.deadline, trio.current_time() + straggler_wait_s
                 )
@@ -341,6 +344,8 @@ class Joiner:
         try:
             if (reason := self._other_cluster(channel.hello)) is not None:
                 return Denied(Denial.ELSEWHERE, reason)
+            if (denied := _unsupported(channel.hello)) is not None:
+                return denied
             attributes = dict(self._attributes)
             if self._previous_incarnation and not (
                 self._recognizes and channel.hello and self._recognizes(channel.hello)
@@ -409,6 +414,15 @@ async def _resolve(
         storage.clear()  # otherwise this snapshot would outrank a later one with a lower index
         raise
     return loaded
+
+
+def _unsupported(theirs: Hello | None) -> Denied | None:
+    """Return a denial if the member is too old to ask. It would add this peer, which would then refuse to talk to it.
+
+    This peer waits instead of failing, so that a reloaded worker can take over from the old one.
+    """
+    reason = None if theirs is None else release_refusal(theirs.node_id, theirs.attributes)
+    return None if reason is None else Denied(Denial.LATER, reason)
 
 
 def _unreachable(error: Exception, hint: str = "") -> Denied:

@@ -19,6 +19,7 @@ is about to.
 a member with data has admitted it. After ``settings.founding_timeout_s``, reports from a majority are enough, so a
 cluster can start while a host is missing. The wait is halved if the first member has reported: clusters are usually
 scaled down from the highest name, so the first member is the most likely to have data. This rule is a heuristic.
+The wait starts again whenever a member that has data answers, but is too old to connect (``releases.py``).
 
 With a backup location, no initial member campaigns until the first member has checked for a backup (``seeding.py``).
 """
@@ -29,6 +30,7 @@ from collections.abc import Callable
 import trio
 
 from replikv.peer.membership.attributes import BACKUP, EMPTY
+from replikv.peer.releases import release_refusal
 from replikv.raft.membership import Membership
 from replikv.raft.messages import Message, RequestVote
 from replikv.transport.base import Hello
@@ -68,6 +70,8 @@ class StaticBootstrap:
         """Why this peer cannot restore the backup yet."""
         self._timeout_s = math.inf if waits_for_all else timeout_s
         self._since = trio.current_time()
+        # When a member that has data, but runs an unsupported release, last answered. It cannot admit or refuse us.
+        self._unsupported_at = -math.inf
         self._check_complete()
 
     def record_hello(self, hello: Hello) -> bool:
@@ -78,6 +82,8 @@ class StaticBootstrap:
         knew_members = self._with_data.get(hello.node_id, False)
         if EMPTY not in hello.attributes:
             self._with_data[hello.node_id] = hello.bound_index > 0
+            if release_refusal(hello.node_id, hello.attributes):
+                self._unsupported_at = trio.current_time()
         elif hello.node_id in self._voters:
             self._with_data.pop(hello.node_id, None)
             self.empty_members.add(hello.node_id)
@@ -105,7 +111,7 @@ class StaticBootstrap:
         """Whether the cluster may be bootstrapped now."""
         if self.complete.is_set():
             return self.join_checked and (self.campaigns_first or not self.waits_for_all)
-        late = trio.current_time() >= self._since + self._grace_s
+        late = trio.current_time() >= max(self._since, self._unsupported_at) + self._grace_s
         return late and 2 * len(self.empty_members) > len(self._voters)
 
     @property
