@@ -10,13 +10,14 @@ from random import Random
 from time import time
 
 import pytest
+from support.simulated import can_write, machines, start
 
 from replikv import StateMachine
 from replikv.testing.__main__ import command_of, main
 from replikv.testing.simulator import Options, run
 
 SHORT = {"chaos_s": "4", "think_s": "0.1", "clients": "3", "snapshot_log_entries": "8", "crashes": "0.7", "peers": "3"}
-SHORT |= dict.fromkeys(("late_starts", "in_memory", "old_peers"), "0")
+SHORT |= dict.fromkeys(("late_starts", "in_memory", "old_programs"), "0")
 
 
 class Bank(StateMachine):
@@ -98,6 +99,22 @@ class Forgetful(Bank):
 
 def options_with(machine: type[StateMachine], seed: int = 1) -> Options:
     return Options.draw(seed, "none").with_values({**SHORT, "machine": f"{__name__}:{machine.__name__}"})
+
+
+def test_a_state_machine_is_enabled_only_when_every_member_has_it() -> None:
+    with machines(peers=3, machine=f"{__name__}:Bank") as (simulation, hosts):
+        old = hosts[-1]
+        old.old = True
+        start(simulation, hosts)
+        assert can_write(simulation, old)
+
+        def versions() -> set[int]:
+            return {host.node.replica.cluster_settings.versions.machine for host in hosts}
+
+        assert {0} == versions()
+        old.old = False
+        old.kill()
+        assert simulation.advance_until(lambda: {1} == versions(), 20.0)
 
 
 @pytest.mark.slow

@@ -15,8 +15,7 @@ The command's summary counts how often each rare branch ran. It exits with 0 on 
 - A lease or key lasts for its TTL from when the write or the last acknowledged renewal was sent. A key may disappear
   sooner only if a client deletes it.
 - A graceful handover or restart adds at most a second, and any other change of leader at most a minute more. Time does
-  not count while the leader is missing, paused, handing over or unable to commit. Until command version 5 is enabled, a
-  new leader may grant the full TTL again.
+  not count while the leader is missing, paused, handing over or unable to commit.
 
 One seed in 32 runs a drill that takes unrenewed leases through a crash after a minute, restarts, a pause and snapshots.
 It also renews leases for the first time just before a failover. To run it with every seed:
@@ -24,13 +23,6 @@ It also renews leases for the first time just before a failover. To run it with 
 .. code-block:: sh
 
     python -m replikv.testing simulate --seeds 1..10 --set focus=drills --set drills=1 --set expiry_drill=true
-
-**Older members.** In runs that stay on an older command version, the processes use locks, a queue and keys with a TTL
-at the same time, and are killed often. To choose the version:
-
-.. code-block:: sh
-
-    python -m replikv.testing simulate --seeds 1..20 --set 'focus=older members' --set old_version=2
 """
 
 from replikv.testing.simulator.options import Options

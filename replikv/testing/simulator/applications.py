@@ -50,5 +50,3 @@ class Application(Actor):
         ttl_s = MEDIUM_TTL_S if self.world.options.own_limits else LONG_TTL_S
         with expected_errors(self.world), trio.move_on_after(MEDIUM_TTL_S):
             await write_with_ttl(self.oracle, self.random, process.cluster.store, next(self._keys), ttl_s)
-            version = process.node.replica.cluster_settings.versions.commands
-            self.world.counts[f"TTL writes at command version {version}"] += 1

@@ -330,7 +330,7 @@ class Chaos:
         self._deployer.deploy(host)
 
     def _upgrade(self, host: Host) -> None:
-        if host.old and not self.world.options.stays_old:
+        if host.old:
             self.world.counts["programs upgraded"] += 1
             host.old = False
             if self._can_kill(host):

@@ -8,7 +8,6 @@ renewal, minus what each change of leader is allowed to lose.
 import math
 from typing import Final
 
-from replikv.machine.cluster_settings import EXPIRY_VERSION
 from replikv.machine.keyspace import Changes
 from replikv.machine.record import is_live, lease_of, value_of
 from replikv.machine.values import decode_value
@@ -40,7 +39,7 @@ class _Term:
     def __init__(self, number: int, began_s: float) -> None:
         self.number = number
         self.began_s = began_s
-        self.has_checkpoints = self.has_bad_disk = False
+        self.has_worked = self.has_bad_disk = False
         self.successors: dict[str, float] = {}
         """Maps each node that the leader gracefully told to take over to the working time at which it did so."""
         # The last tick, in simulated time and on the leader's clock.
@@ -59,7 +58,7 @@ class _Term:
         gap_s = max(now - before, leader.current_time() - clock_before)
         if raft.transferee or now - since > _PROMPT_S or gap_s > 2 * driver.settings.heartbeat_interval_s:
             return 0.0
-        self.has_checkpoints = driver.replica.cluster_settings.versions.commands >= EXPIRY_VERSION
+        self.has_worked = True
         return now - before
 
 
@@ -109,7 +108,7 @@ class ExpiryInvariants:
     def _begin_term(self, driver: Driver) -> None:
         last, now_s = self._term, self._working_s
         self._term = _Term(driver.node.raft.term, now_s)
-        if not last.has_checkpoints:
+        if not last.has_worked:
             cause, loss_s = "", math.inf
         elif self.only_graceful:
             cause, loss_s = "handover", HANDOVER_LOSS_S

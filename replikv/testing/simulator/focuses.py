@@ -7,8 +7,6 @@ cycle through the focuses, so any sweep of a few dozen seeds covers all of them.
 from random import Random
 from typing import Any, Final
 
-from replikv.machine.cluster_settings import KNOWN_VERSION
-
 __all__ = ["FOCUSES", "focus_of"]
 
 _LIGHT: Final[dict[str, Any]] = {
@@ -269,14 +267,10 @@ FOCUSES: Final = {
             "moved+relisted",
         ),
     ),
-    "older members": Focus(
+    "applications": Focus(
         _FAST,
         noise=0.15,
         peers=3,
-        old_peers=True,
-        old_version=tuple(range(1, KNOWN_VERSION)),
-        stays_old=True,
-        bulk_snapshot_keys=2,
         applications=3,
         workers=(0, 0, 2),
         lease_ttl_s=(0.8, 1.5),
@@ -286,7 +280,6 @@ FOCUSES: Final = {
         stops=0.1,
         stalls=(0.0, 0.2),
         depositions=(0.0, 0.1),
-        changes=0.0,  # removing the old members would end the wait for them
     ),
     "drills": Focus(
         _FAST,
@@ -321,7 +314,7 @@ FOCUSES: Final = {
 _DOUBLED: Final = ("bootstrap", "deploy", "recovery", "identity", "jobs")
 """The focuses (option presets) that are used twice as often as usual, because they have the most variants."""
 _MIXED: Final = (*list(FOCUSES)[:-2], *_DOUBLED)
-_INSERTED: Final = {**{position: ["none"] for position in range(0, 18, 3)}, 18: ["older members"]}
+_INSERTED: Final = {**{position: ["none"] for position in range(0, 18, 3)}, 18: ["applications"]}
 """Maps positions in ``_MIXED`` to the focuses that follow them."""
 _CYCLE: Final = [
     *(name for position, focus in enumerate(_MIXED) for name in (focus, *_INSERTED.get(position, ()))),

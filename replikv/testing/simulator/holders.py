@@ -7,7 +7,6 @@ from typing import Final
 import trio
 
 from replikv.errors import (
-    EncodingError,
     LeaseExpiredError,
     OutcomeUnknownError,
     QuotaExceededError,
@@ -39,9 +38,6 @@ def expected_errors(world: World) -> Iterator[None]:
         yield
     except _EXPECTED as error:
         world.counts[f"errors of holders: {type(error).__name__}"] += 1
-    except EncodingError as error:
-        if "upgrade this cluster" not in str(error):
-            raise
 
 
 class LeaseHolder(Actor):

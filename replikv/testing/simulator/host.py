@@ -39,8 +39,8 @@ from replikv.testing.simulator.world import BaseHost, violated
 
 __all__ = ["Host", "Site"]
 
-_OLD_VERSION_PROBABILITY: Final = 0.4
-"""The probability that a peer starts out on an earlier release, in runs with ``old_peers``."""
+_OLD_PROGRAM_PROBABILITY: Final = 0.4
+"""The probability that a host starts out without the StateMachine, in runs with ``old_programs``."""
 _CALLS_AHEAD: Final = 60
 _WRITES_AHEAD: Final = 6
 
@@ -194,9 +194,8 @@ class Host(BaseHost):
         """If a scenario expects processes to exit with errors, the list that collects those errors. Otherwise None."""
         self.has_lost_disk = False
         """Whether the host has ever lost a disk."""
-        self.old = options.old_peers and (
-            self.random.random() < _OLD_VERSION_PROBABILITY or (options.stays_old and number == 1)
-        )
+        self.old = options.old_programs and self.random.random() < _OLD_PROGRAM_PROBABILITY and bool(options.machine)
+        """Whether the host's program still lacks the application's StateMachine."""
         self.starts = 0
         self.listed: set[str] = set()
         """The addresses that were passed in ``members=`` and ``join=`` at the last start."""
@@ -263,7 +262,6 @@ class Host(BaseHost):
         process = self.processes[slot] = Process(self, name, self.volume, site.oracle, core=core, old=self.old)
         arguments = process.arguments = self.arguments()
         self.listed = {*arguments.get("members", {}).values(), *arguments.get("join", ())}
-        lacks_machine = self.old and not options.stays_old
         process.cluster = Cluster(
             self.node_id,
             **arguments,
@@ -272,7 +270,7 @@ class Host(BaseHost):
             backup=site.backup_location(process),
             workers=bool(self.workers),
             transport=SimulatedTransport(site.network, process),
-            machine=None if site.machine_factory is None or lacks_machine else site.machine_factory.make(),
+            machine=None if site.machine_factory is None or self.old else site.machine_factory.make(),
             settings=_randomize_limits(self.settings, random) if options.own_limits else self.settings,
         )
         site.jobs.declare(process)

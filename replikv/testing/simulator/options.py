@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator, Sequence
 from random import Random
 from typing import Any, Final
 
-from replikv.machine.cluster_settings import KNOWN_VERSION
 from replikv.settings import Settings
 from replikv.testing.simulator.focuses import FOCUSES, focus_of
 
@@ -243,17 +242,18 @@ class Options:
     sessions_max: int = _one_of([1024, 1024, 2, 4], default=1024)
     own_limits: bool = _sometimes(0.25)
     """Whether peers are configured with different limits, in which case the leader's limits apply."""
-    old_peers: bool = _sometimes(0.25)
-    """Whether some peers start out on an earlier release that does not support the newest commands."""
-    old_version: int = 0
-    """The highest command version that those peers support. The seeds use each version but the newest. An
-    in-memory peer may never be upgraded, so it supports at least version 1, which has leases, as all releases do."""
-    stays_old: bool = False
-    """Whether those peers, which then include the first host, are left on the earlier release for the whole run."""
+    old_programs: bool = _sometimes(0.25)
+    """Whether some hosts start out with a program that lacks the StateMachine, and are upgraded during the faults.
+
+    This applies only with ``machine``.
+    """
+    starts_at_version_2: bool = False
+    """Whether the log begins with an UPGRADE to command version 2, like that of a cluster that 0.7.0 created.
+
+    This is true in a third of the seeds.
+    """
     history_bytes_max: int = _one_of([64 << 20, 64 << 20, 3000, 20_000], default=64 << 20)
     history_age_s: float = _one_of([86_400.0, 86_400.0, 1.0, 5.0], default=86_400.0)
-    bulk_snapshot_keys: int = 100_000
-    """The number of keys at which snapshots switch to batches. A third of the seeds use a number that is reached."""
     watch_buffer: int = _one_of([1024, 8, 1], default=1024)
     machine: str = ""
     """An application StateMachine to run alongside the map, as ``module:Class``."""
@@ -272,11 +272,10 @@ class Options:
         random = Random(f"options of {seed}")  # noqa: S311  # a function of the seed
         draws = {field.name: field.metadata["draw"] for field in dataclasses.fields(cls) if field.metadata}
         drawn = cls(seed=seed, focus=focus, **{name: draw(random) for name, draw in draws.items()})
-        if Random(f"snapshots of {seed}").random() < 1 / 3:  # noqa: S311  # as above
-            drawn = dataclasses.replace(drawn, bulk_snapshot_keys=2)
+        if Random(f"versions of {seed}").random() < 1 / 3:  # noqa: S311  # as above
+            drawn = dataclasses.replace(drawn, starts_at_version_2=True)
         drawn = dataclasses.replace(drawn, workers_everywhere=Random(f"workers of {seed}").random() < 1 / 3)  # noqa: S311
         drawn = dataclasses.replace(drawn, zones=Random(f"zones of {seed}").choice((*[0] * 12, 3, 3, 4)))  # noqa: S311
-        drawn = dataclasses.replace(drawn, old_version=Random(f"versions of {seed}").randrange(KNOWN_VERSION))  # noqa: S311
         if focus != "none":
             without = {name: type(getattr(drawn, name))(0) for name in _DISTURBANCES}
             drawn = dataclasses.replace(drawn, **FOCUSES[focus].draw(seed, random, without))
@@ -356,7 +355,6 @@ class Options:
             uncommitted_bytes_max=self.uncommitted_bytes_max,
             snapshot_log_entries=self.snapshot_log_entries,
             trailing_entries=self.trailing_entries,
-            bulk_snapshot_keys=self.bulk_snapshot_keys,
             history_revisions=self.history_revisions,
             history_bytes_max=self.history_bytes_max,
             history_age_s=self.history_age_s,
@@ -406,7 +404,7 @@ class Options:
             heartbeat_s=0.2,
             snapshot_log_entries=1 << 20,
             apply_look_s=0.0,
-            old_peers=False,  # upgrading an old peer requires a restart
+            old_programs=False,  # upgrading a program requires a restart
             partitions=max(self.partitions, 0.2),
             changes=max(self.changes, 0.4),
             transfers=max(self.transfers, 0.2),
@@ -441,7 +439,7 @@ class Options:
             yield replace(self, peers=self.peers - 1)
 
 
-_MAXIMA: Final = {"peers": 7, "old_version": KNOWN_VERSION - 1}
+_MAXIMA: Final = {"peers": 7}
 _SLOW_TRANSFERS: Final[dict[str, Any]] = {
     "snapshot_sends_max": 1,
     "snapshot_send_bytes_per_s": 20_000,
@@ -455,7 +453,7 @@ _PROBABILITIES: Final = (
 """The options that must be between 0 and 1. All other float options are rates or durations."""
 _MAY_BE_ZERO: Final = frozenset(
     {"spares", "zones", "clients", "watchers", "holders", "ttl_writers", "users", "jobs", "workers", "drills"}
-    | {"applications", "old_version"}
+    | {"applications"}
 )
 _BOOLEANS: Final = {"1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
 
@@ -495,13 +493,13 @@ RATES: Final = tuple(name for kind in _KINDS for name in kind)
 """The faults whose option is a rate, in events per second."""
 _OTHERS: Final = (
     *("loss", "duplication", "reorder", "late", "drift", "give_up", "settle", "compactions", "own_limits"),
-    *("busy", "old_peers", "lease_reads", "apply_look_s", "moves", "late_starts", "name_age_s", "remove_after_s"),
-    *("ambushes", "straggler", "own_timing", "backup"),
+    *("busy", "old_programs", "lease_reads", "apply_look_s", "moves", "late_starts", "name_age_s", "remove_after_s"),
+    *("ambushes", "straggler", "own_timing", "backup", "starts_at_version_2"),
 )
 _DISTURBANCES: Final = (
     *(name for name in RATES if name not in ("stops", "deploys", "snapshots")),
     *("loss", "duplication", "reorder", "late", "drift", "late_starts", "moves", "busy"),
-    *("ambushes", "straggler", "old_peers", "own_limits", "own_timing"),
+    *("ambushes", "straggler", "old_programs", "own_limits", "own_timing"),
 )
 FAULT_GROUPS: Final = (*_KINDS, *((name,) for name in (*_OTHERS, *RATES)))
 FIELDS: Final = tuple(field.name for field in dataclasses.fields(Options) if field.name != "seed")

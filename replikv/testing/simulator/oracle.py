@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 from replikv.errors import CompactedError
+from replikv.machine.cluster_settings import ClusterOperation, decode_upgrade
 from replikv.machine.commands import REVOKE, Operation
 from replikv.machine.envelope import HEADER, HEADER_BYTES, CommandKind, ResultStatus
 from replikv.machine.keyspace import Changes
@@ -42,7 +43,10 @@ __all__ = ["ObservedNode", "Oracle", "crowded_zone", "describe"]
 
 _MAP: Final = 1
 _CUSTOM: Final = int(CommandKind.CUSTOM)
+_CLUSTER: Final = int(CommandKind.CLUSTER)
 _REVOKE: Final = int(Operation.REVOKE)
+_WRITE_VERSION: Final = 5
+"""The lowest command version at which an application's command may be committed."""
 DIGEST_S: Final = 2.0
 """How often a replica's state digest is recorded as a reference for checking the other replicas."""
 
@@ -136,6 +140,8 @@ class Oracle:
         self._executed: dict[tuple[int, int], bytes] = {}
         # The position of the last command that was checked.
         self._position = 0
+        # The command version in effect at that position.
+        self._command_version = 0
         # Maps a log index to the digest of the snapshot taken at that index.
         self._snapshots: dict[int, bytes] = {}
         # Maps a log index to the contents of the application's state machine at that index.
@@ -432,6 +438,7 @@ class Oracle:
                 continue
             self._position = position
             _, kind, _, session, sequence, _ = HEADER.unpack_from(command)
+            self._check_command_version(kind, command, position)
             if result[0] == ResultStatus.UNKNOWN_SESSION:
                 self.world.counts["commands of evicted sessions"] += 1
             if kind != _MAP or result[0] != 0:
@@ -447,6 +454,15 @@ class Oracle:
                 violated(
                     "exactly once", f"command {sequence} of session {session} was applied again at position {position}"
                 )
+
+    def _check_command_version(self, kind: int, command: bytes, position: int) -> None:
+        """Check that no command of the application precedes the UPGRADE that its encoding and results rely on."""
+        before = self._command_version
+        if kind == _CLUSTER and command[HEADER_BYTES] == ClusterOperation.UPGRADE:
+            self._command_version = max(before, decode_upgrade(command, HEADER_BYTES).commands)
+            self.world.counts["upgrades from command version 2"] += before == 2 < self._command_version
+        elif kind in (_MAP, _CUSTOM) and before < _WRITE_VERSION:
+            violated("upgrade before writes", f"the write at position {position} was committed at version {before}")
 
     def _record_changes(self, node: ObservedNode) -> None:
         """Check a replica's changes against the recorded ones, and record any that no replica has applied before."""

@@ -11,10 +11,6 @@ import trio
 
 from replikv.cluster.cluster import Cluster
 from replikv.errors import ClusterClosedError
-from replikv.machine.base import StateMachine
-from replikv.machine.cluster_settings import NEGATIVE_LEASES_VERSION, Versions
-from replikv.machine.replica import Replica
-from replikv.peer.cluster_settings import NEEDS_COMMANDS
 from replikv.peer.driver import Driver
 from replikv.peer.membership.attributes import is_permanent_learner
 from replikv.peer.system import SYSTEM, System
@@ -22,7 +18,6 @@ from replikv.process.threads import SIMULATED_WAIT
 from replikv.raft.node import RawNode
 from replikv.storage.base import Storage
 from replikv.storage.lease_notes import LeaseNotes
-from replikv.store.leases import until_answered
 from replikv.testing.simulator.base_process import BaseProcess
 from replikv.testing.simulator.disks import CheckedStorage, Mount, SimulatedNoteFiles, SimulatedPersister, Volume
 from replikv.testing.simulator.observers import ObservedApplier, ObservedSnapshotTaker, Observer
@@ -35,8 +30,8 @@ __all__ = ["Process"]
 class Process(BaseProcess):
     """A simulated process that runs a Cluster.
 
-    ``core`` overrides fields of the Raft configuration. If ``old`` is true, the process simulates an earlier release
-    that supports commands only up to ``Options.old_version``.
+    ``core`` overrides fields of the Raft configuration. If ``old`` is true, the process runs a program that lacks
+    the application's StateMachine.
     """
 
     cluster: Cluster
@@ -121,8 +116,6 @@ class Process(BaseProcess):
             self._application = nursery
             if self.world.options.drills or self.world.options.focus == "deploy":
                 self.spawn(Process._await_ready)
-            if self.old and self.world.options.old_version == NEGATIVE_LEASES_VERSION:
-                self.spawn(Process._request_negative_leases)
             try:
                 await trio.sleep_forever()
             finally:
@@ -133,12 +126,6 @@ class Process(BaseProcess):
         await self.cluster.wait_ready()
         if not self.oracle.closed and self.node.driver.applier.index < committed:
             violated("accurate readiness", f"wait_ready() returned on {self.name} before entry {committed} was applied")
-
-    async def _request_negative_leases(self) -> None:
-        """Ask for command version 3, as an etcd gateway does."""
-        peer = self.cluster._open_peer()
-        with peer.announcements.announcing(NEEDS_COMMANDS):
-            await until_answered(partial(peer.wait_commands, NEGATIVE_LEASES_VERSION))
 
     def compute(self, *, busy: bool) -> None:
         """Start or stop simulating a CPU-bound application."""
@@ -187,7 +174,6 @@ class Process(BaseProcess):
             disk=partial(CheckedStorage, mount, new_id=new_id),
             filesystem=lambda: mount,  # type: ignore[arg-type, return-value]
             lease_notes=partial(LeaseNotes, files=SimulatedNoteFiles(mount)),
-            replica=self._replica,
             node=lambda config, image, chance: RawNode(dataclasses.replace(config, **self._core), image, chance),
             persister=partial(SimulatedPersister, mount),
             applier=ObservedApplier,
@@ -201,14 +187,6 @@ class Process(BaseProcess):
         now, (then, used_s) = self.current_time(), self._used
         self._used = now, used_s + (now - then) * (self.busy and not self.mount.hangs)
         return self._used[1]
-
-    def _replica(self, machine: StateMachine | None) -> Replica:
-        replica = Replica(machine)
-        if self.old:
-            options = self.world.options
-            version = max(options.old_version, 1) if options.in_memory else options.old_version
-            replica.supported_versions = Versions(version, replica.supported_versions.machine)
-        return replica
 
     def _observer(self, driver: Driver, storage: Storage) -> Observer:
         observer = self.nodes[driver.node_id] = Observer(self.oracle, self.mount, driver, storage)

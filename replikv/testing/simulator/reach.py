@@ -5,8 +5,6 @@ Passing simulations prove nothing about code that never ran.
 
 from typing import Final
 
-from replikv.machine.cluster_settings import KNOWN_VERSION
-
 __all__ = ["COUNTED_EVENTS", "RULES"]
 
 COUNTED_EVENTS: Final = {
@@ -65,7 +63,7 @@ RULES: Final = frozenset(
         *(f"outages survived: {kind}" for kind in ("crashed", "partitioned", "hung", "full")),
         *("followers quiesced", "read leases extended", "hosts suspended", "leases expired"),
         *("keys expired", "leases renewed late", "waits for more commands"),
-        *(f"TTL writes at command version {version}" for version in range(1, KNOWN_VERSION)),
+        "upgrades from command version 2",
         *("leases that kept their age in a handover", "leases that kept their age in a crash"),
         *("returns: continues", "returns: rejoins", "returns: RemovedError", "returns: WrongClusterError"),
         "members that returned after their removal was forgotten",

@@ -33,6 +33,7 @@ from replikv.testing.simulator.base_process import BaseProcess, deterministic_tr
 from replikv.testing.simulator.chaos import Chaos
 from replikv.testing.simulator.clients import Client
 from replikv.testing.simulator.drills import run_drills
+from replikv.testing.simulator.first_version import start_at_version_2
 from replikv.testing.simulator.holders import LeaseHolder
 from replikv.testing.simulator.host import Host, Site
 from replikv.testing.simulator.job_records import CRASH_REPEATS, LATE_S
@@ -194,6 +195,8 @@ class Simulation(World):
                 "_too_large",
                 lambda raft, entry: entry.index <= self._last_oversized and too_large(raft, entry),
             )
+            if self.options.starts_at_version_2:
+                start_at_version_2(patch)
             if self.options.slow_transfers:
                 patch.set(receiving, "WRITE_BYTES", 256)
             # These diagnostics read real clocks, which must not influence a run.

@@ -52,7 +52,7 @@ def reclaim_a_renewed_key_lease(_: Original, self: KeyValueMachine, lease: int) 
         self.leases.end(lease)
 
 
-@bug(focus="older members", old_version=2, seeds=10)
+@bug(focus="applications", seeds=10)
 @replaces(LeaseNotes, "add")
 def record_lease_ids_in_advance(original: Original, self: LeaseNotes, lease: int, granted: Collection[int]) -> None:
     """Bug: the notes include a process's next lease IDs, so a restart deletes the keys with a TTL that got them."""

@@ -68,11 +68,9 @@ def take_a_snapshot_within_an_entry(patch: Patch) -> None:
 
 @bug()
 @replaces(history, "_chunks")
-def let_the_map_go_on_in_a_snapshot(
-    original: Original, keyspace: Keyspace, pin: Pin, _: int, batched: bool
-) -> Iterator[bytes]:
+def let_the_map_go_on_in_a_snapshot(original: Original, keyspace: Keyspace, pin: Pin, _: int) -> Iterator[bytes]:
     """Bug: a snapshot captures the map when its first chunk is read, instead of when the snapshot is taken."""
-    yield from original(keyspace, pin, keyspace.revision, batched)
+    yield from original(keyspace, pin, keyspace.revision)
 
 
 @bug()

@@ -1,9 +1,10 @@
-"""Planted bugs in the rules that go beyond the Raft paper. Each one reproduces a real replikv bug."""
+"""Planted bugs in the rules that go beyond the Raft paper. Most of them reproduce a real replikv bug."""
 
 import math
 from typing import Final
 
 from replikv.peer.bootstrap.static import StaticBootstrap
+from replikv.peer.cluster_settings import ClusterSettingsKeeper
 from replikv.peer.membership import changes
 from replikv.peer.membership.admission import Admission
 from replikv.peer.membership.changes import MembershipChanges
@@ -58,3 +59,9 @@ def count_a_voter_whose_disk_hangs(patch: Patch) -> None:
 def give_up_a_vote_beside_a_hung_disk(patch: Patch) -> None:
     """Bug: a pod gives up its vote although the remaining voters then need one whose disk is hung."""
     patch.set(MembershipChanges, "_is_pod_demotion", lambda self, membership, request: False)
+
+
+@bug()
+def take_writes_before_the_upgrade(patch: Patch) -> None:
+    """Bug: a leader proposes writes before its log has the UPGRADE to command version 5."""
+    patch.set(ClusterSettingsKeeper, "takes_writes", True)
