@@ -8,7 +8,7 @@ and any options that this requires. The function's docstring starts with "Bug: "
     with planted("vote-twice"):
         assert find("vote-twice", range(50)) is not None
 
-Each module contains the bugs for one component of a peer.
+Each module contains the bugs for one component of a peer. ``python -m support.planted BUG`` runs one of them.
 """
 
 import importlib
@@ -27,4 +27,5 @@ from support.planted.catalogue import (
 __all__ = ["CATALOGUE", "Bug", "bug", "find", "planted", "planted_in_children", "replaces"]
 
 for _module in pkgutil.iter_modules(__path__):
-    importlib.import_module(f"{__name__}.{_module.name}")
+    if _module.name != "__main__":
+        importlib.import_module(f"{__name__}.{_module.name}")

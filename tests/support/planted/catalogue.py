@@ -43,6 +43,13 @@ class Bug:
     """The option overrides needed to detect the bug. Empty if the default options suffice."""
     plant: Plant
 
+    def options_of(self, seed: int) -> Options:
+        """Return the options with which a seed looks for this bug.
+
+        There are no zones, because withheld votes make the membership changes that some bugs need less frequent.
+        """
+        return Options.draw(seed).with_values({"zones": "0", **self.options})
+
 
 CATALOGUE: Final[dict[str, Bug]] = {}
 """Maps each planted bug's name to its entry."""
@@ -135,14 +142,11 @@ def planted_in_children(name: str, directory: Path) -> dict[str, str]:
 
 
 def find(name: str, seeds: Iterable[int] | None = None) -> Report | None:
-    """Return the report of the first run that detects the bug, or None if no seed does.
-
-    The runs have no zones, because withheld votes make the membership changes that some bugs need less frequent.
-    """
+    """Return the report of the first run that detects the bug, or None if no seed does."""
     entry = CATALOGUE[name]
     with planted(name):
         for seed in seeds if seeds is not None else range(1, entry.seeds + 1):
-            report = run(Options.draw(seed).with_values({"zones": "0", **entry.options}))
+            report = run(entry.options_of(seed))
             if report.failure is not None:
                 return report
     return None
