@@ -92,7 +92,7 @@ class StateMachine(abc.ABC):
         - A new worker loads the last good snapshot and replays the log, which takes more time and memory as the log
           grows. In a forked worker, the attributes can go back to an older state during the replay, so read through
           ``cluster.query``.
-        - A worker that has to rejoin the cluster, or that runs replikv 0.6.0, waits until a snapshot succeeds.
+        - A worker that has to rejoin the cluster waits until a snapshot succeeds.
         - A worker that starts without a quorum, on a full disk or with an expired certificate waits instead of serving
           local reads. One that was already serving them for such a reason cannot catch up until it is restarted.
         """

@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from replikv.errors import ConfigurationError, EncodingError
-from replikv.machine.cluster_settings import EXPIRY_VERSION, Versions
+from replikv.machine.cluster_settings import OLDEST_VERSION, Versions
 from replikv.machine.jsonlines import ExportReader, count_exported, count_leased, export_lines
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.record import pack_record
@@ -283,10 +283,9 @@ def export_map(source: str | os.PathLike[str], *, with_ttl: bool = False) -> Exp
     omits those under ``services/NAME/``, which it takes for registrations. These rules also apply to etcd clients'
     leases, and to ``ttl_s`` before command version 5, where keys start again with their full TTL.
 
-    replikv 0.4.0 and earlier refuse an export with TTLs, and a cluster that is created from one starts at command
-    version 5. Each imported key gets its own lease, which counts against ``leases_max`` and runs from the import or
-    from the start of the new cluster. In a running cluster, a key that already has the same value and a TTL keeps its
-    own TTL, unless it is a secret setting.
+    Each imported key gets its own lease, which counts against ``leases_max`` and runs from the import or from the start
+    of the new cluster. In a running cluster, a key that already has the same value and a TTL keeps its own TTL, unless
+    it is a secret setting.
 
     A running cluster writes keys with a TTL one at a time. Live settings are written in an order in which their class
     accepts every step, and those with the same TTL share a lease, so that they expire together. If there is no such
@@ -382,13 +381,12 @@ def import_items(
     if read.revision + NUMBERS_LEFT_OUT >= 2**63:
         raise EncodingError(f"revision {read.revision} is too high: it leaves no revisions for the new cluster")
 
+    replica.cluster_settings.versions = Versions(OLDEST_VERSION, 0)
     replica.advance(read.revision + NUMBERS_LEFT_OUT)
     keyspace = replica.keyspace
     revision = keyspace.revision
     values = dict(read.items())
     leases = {key: replica.map.leases.grant_for_key(ttl_ms) for key, ttl_ms in ttls_of(read).items()}
-    if leases:
-        replica.cluster_settings.versions = Versions(EXPIRY_VERSION, 0)
     if keys := sorted(values):
         keyspace.load(keys, [pack_record(values.pop(key), revision, revision, 1, leases.get(key, 0)) for key in keys])
     restored = begin_cluster(replica, directory, node_id, members={node_id: address}, listen=listen, settings=settings)

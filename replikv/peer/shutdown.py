@@ -6,8 +6,8 @@ part in consensus, and then tells the others where its log ends. If this peer an
 than its own intersect every quorum, its log has every committed entry (paper 5.4.1), and nothing more can be committed
 until one of them restarts. A restarted peer withdraws the mark (``snapshots/continuous.py``).
 
-The notice is a value of the ``CATCHING_UP`` attribute, because a leader of an earlier release would record a new
-attribute in the membership. Such a release sends no notices, which can only cause a needless warning after a restore.
+The notice is a value of the ``CATCHING_UP`` attribute, because a leader would record an attribute that it does not
+know in the membership.
 """
 
 import math

@@ -5,8 +5,8 @@ obsolete. No file is ever overwritten, so peers can write concurrently without a
 
 *Ownership.* A cluster that is restored from the location starts the next *epoch* by writing an empty *claim* file.
 Among the clusters with one ``cluster_name``, the one in the latest epoch owns the location, and the others never get it
-back. Clusters with different names ignore each other's files. Each cluster records its name in an empty *label* file,
-which release 0.2.0 neither reads nor writes, so a cluster without a label counts as having every name.
+back. Clusters with different names ignore each other's files. Each cluster records its name in an empty *label* file.
+Layout 1 has no labels, so a cluster without one counts as having every name.
 
 *Numbering.* A new epoch starts above every revision that an earlier epoch may have used.
 """

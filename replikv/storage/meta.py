@@ -37,7 +37,7 @@ OUTDATED_NAME: Final = "outdated"
 """The name of the file that marks the peer's state as outdated because a disk rollback has lost some writes. The file
 is kept until the peer rejoins the cluster or recovers its quorum."""
 UNFINISHED_OUTDATED_NAME: Final = f"{OUTDATED_NAME}{TEMPORARY_SUFFIX}"
-"""What a full disk or a crash leaves of the ``outdated`` file. It counts as the mark; 0.6.0 deletes it."""
+"""What a full disk or a crash leaves of the ``outdated`` file. It counts as the mark."""
 FORMAT: Final = 1
 """The format version of the whole directory. In every version, ``meta`` is a JSON line followed by a checksum line."""
 

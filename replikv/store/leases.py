@@ -107,13 +107,10 @@ class Lease(ProcessLocal):
     :meth:`Store.keep_alive` at intervals above 40 seconds. After a restore, the time since the backup does not count.
 
     An automatic quorum recovery revokes every lease. It first waits for the workers of the surviving pods to give up
-    their leases, for up to another 36 seconds (by default) if a worker is stalled. In two cases, it can still revoke a
-    lease that is held, so protect important writes with a fencing token:
-
-    - The holder's worker joined the cluster while its pod's peer was out of contact, and that peer had been running
-      without a leader for more than a few seconds. The peer then does not know of the worker, and counts those seconds
-      towards the recovery delay.
-    - The holder's worker runs replikv 0.6.0 or earlier, which does not report its leases.
+    their leases, for up to another 36 seconds (by default) if a worker is stalled. In one case, it can still revoke a
+    lease that is held, so protect important writes with a fencing token: the holder's worker joined the cluster while
+    its pod's peer was out of contact, and that peer had been running without a leader for more than a few seconds. The
+    peer then does not know of the worker, and counts those seconds towards the recovery delay.
     """
 
     __slots__ = (

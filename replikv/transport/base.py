@@ -22,8 +22,7 @@ PROTOCOL_MAX = 1
 """The range of peer protocol versions that this release supports. Two peers use the highest version they share."""
 
 ORIGIN = "origin"
-"""The attribute of a :class:`Hello` that holds the cluster's origin. It is empty until the peer learns it, and absent
-in earlier releases."""
+"""The attribute of a :class:`Hello` that holds the cluster's origin. It is empty until the peer learns it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

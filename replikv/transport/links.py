@@ -215,7 +215,7 @@ class Link(abc.ABC):
             self._backoff.reset()
         if held_s > self._settings.reconnect_delay_s:
             return 0.0  # redialing shows whether the process exited or only this connection was lost
-        if not was_up and hasattr(self._receiver, "unreachable"):  # older custom receivers may lack this method
+        if not was_up:
             self._receiver.unreachable(self.node_id)
         return self._backoff.next_delay_s()
 

@@ -1,6 +1,6 @@
 """The phrases that peers match on to classify a refused connection.
 
-A refusal is sent as a single string, and existing releases search it for these phrases. They are therefore part of the
+A refusal is sent as a single string, and 0.7.0 searches it for these phrases. They are therefore part of the
 protocol (``docs/format.md``). Build refusals from the constants here, and never reword them.
 
 A refusal also contains names and addresses, which may themselves contain any of the phrases. Read it only with the
@@ -98,19 +98,19 @@ _QUOTED: Final = r"""(?<!\w)(?:'(?:[^'\\]|\\.)*+(?:'|\\?$)|"(?:[^"\\]|\\.)*+(?:"
 
 _FORMS: Final = {
     # These start with an unquoted node id, so only their end identifies them.
-    rf" do not know the {SAME_SECRET}: configure both (alike|the same way)$": Cause.SECRET,
-    rf" {AUTHENTICATES_BY} .+': configure both (alike|the same way)$": Cause.SECRET,
-    r"\d: upgrade the older (one|peer)$": Cause.OTHER,
-    r" id of both sides: [a-z, ]+ (its namesake|dial this peer|dials itself)$": Cause.OTHER,
-    r" (purpose|knows no connections for) '[\w-]*'( of a connection)?$": Cause.OTHER,
-    r" has \d+ channels open( already)?$": Cause.OTHER,
+    rf" do not know the {SAME_SECRET}: configure both the same way$": Cause.SECRET,
+    rf" {AUTHENTICATES_BY} .+': configure both the same way$": Cause.SECRET,
+    r"\d: upgrade the older peer$": Cause.OTHER,
+    r" id of both sides: [a-z, ]+ dials itself$": Cause.OTHER,
+    r" purpose '[\w-]*'$": Cause.OTHER,
+    r" has \d+ channels open$": Cause.OTHER,
     # These have unquoted names further on.
     rf"^the address of {_QUOTED} cannot be dialed: ": Cause.OTHER,
-    rf"^{_QUOTED} (sent|has sent|has shown) a {CERTIFICATE} for ": Cause.TLS,
+    rf"^{_QUOTED} sent a {CERTIFICATE} for ": Cause.TLS,
     # The lookahead excludes a code that is followed by a quoted name, which could contain the whole sentence.
-    rf"""^(?![\w-]+: (?:(?! {DIALED_AS} ).)*['"]).+ {DIALED_AS} .+ (but|and) is """: Cause.WRONG_ADDRESS,
+    rf"""^(?![\w-]+: (?:(?! {DIALED_AS} ).)*['"]).+ {DIALED_AS} .+ but is """: Cause.WRONG_ADDRESS,
 }
-"""Patterns for the refusals that have unquoted names and no code, in the wording of every release."""
+"""Patterns for the refusals that have unquoted names and no code."""
 
 _PHRASES: Final = {
     DIALED_AS: Cause.WRONG_ADDRESS,
@@ -140,7 +140,7 @@ def with_force_flag(reason: str) -> str:
     """Return the reason for a denied request, with the CLI's ``--force`` in place of the :data:`FORCE` hint."""
     if reason.endswith(f", or use {FORCE}"):
         return reason.removesuffix(FORCE) + "--force"
-    return re.sub(rf"^(no change can be committed, (not even with|by)) {FORCE}", r"\1 --force", reason)
+    return re.sub(rf"^(no change can be committed, not even with) {FORCE}", r"\1 --force", reason)
 
 
 def _cause_by_form(reason: str) -> Cause | None:
@@ -160,7 +160,7 @@ class Rejection:
 
     @classmethod
     def parse(cls, reason: str) -> Rejection:
-        """Classify a refusal from a peer of any version."""
+        """Classify a refusal."""
         if code_of(reason) is Refused.INCARNATION:  # only if authenticated, because it leads to the advice to recover
             return cls(Cause.WRONG_INCARNATION, reason)
         text = _without_prefixes(reason)

@@ -257,8 +257,8 @@ def _member_obstacle(runtime: Runtime, members: Collection[Hello]) -> str:
             return f"{hello.node_id} at {hello.address} belongs to another cluster: stop it, or remove it from the list"
         if _survivor(hello) is None:
             return (
-                f"{hello.node_id} is not taking part in recovery yet; if this persists, it is durable, has"
-                " Settings.recover_quorum turned off, or runs an earlier release of replikv"
+                f"{hello.node_id} is not taking part in recovery yet; if this persists, it is durable, or has"
+                " Settings.recover_quorum turned off"
             )
     if len({hello.node_id for hello in members}) < len(members):
         return "two processes have the same node id: stop one"

@@ -76,9 +76,8 @@ class NoteKeeper:
         """Call :meth:`LeaseNotes.claim` for the cluster that this peer has joined."""
         notes, admission = self._notes, self._admission()
         if notes is not None and self._host_id and self._claimed != (origin := admission.origin):
-            # Lease notes written by an earlier release do not record which cluster they belong to. Trust them only on a
-            # durable host, which stays in the same cluster across an upgrade. Pods that ran an earlier release did not
-            # stay in the same cluster.
+            # The oldest stored lease notes do not record which cluster they belong to. Trust them only on a durable
+            # host, which stays in the same cluster across an upgrade.
             durable = kind_of(admission.attributes_of(self._host_id)).is_durable
             await run_in_thread(partial(notes.claim, origin, trust_unnamed=durable), limiter=self._limiter)
             self._claimed = origin

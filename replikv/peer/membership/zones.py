@@ -53,8 +53,8 @@ def crowded_zone_finding(membership: Membership, voters_max: int) -> str:
         return ""
     return (
         f"zone {zone!r} holds {count} of {len(votes)} votes, so losing it would stop all writes; the leader spreads the"
-        " votes once the members in other zones are running and caught up, and no member runs an earlier release of"
-        " replikv: start or upgrade them, or remove those that will not return"
+        " votes once the members in other zones are running and caught up: start them, or remove those that will"
+        " not return"
     )
 
 

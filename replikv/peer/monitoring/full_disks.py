@@ -1,7 +1,7 @@
 """Lets other members, above all the host's workers, name a full disk as the reason why their writes time out.
 
 An announcement would have to be written to the log, so the peer says it in its hello instead. It uses a value of the
-``CATCHING_UP`` attribute, because a leader of an earlier release would record a new attribute in the membership.
+``CATCHING_UP`` attribute, because a leader would record an attribute that it does not know in the membership.
 """
 
 from collections.abc import Awaitable, Callable

@@ -13,7 +13,7 @@ __all__ = ["RestoreMark"]
 class RestoreMark(NamedTuple):
     """A record of a restore, which the restoring member keeps in its ``RECOVERED`` attribute.
 
-    Leaders of every release preserve that attribute, and do not mistake this form of it for a quorum recovery.
+    Leaders preserve that attribute, and do not mistake this form of it for a quorum recovery.
     """
 
     unix_time: int

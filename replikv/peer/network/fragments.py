@@ -33,12 +33,9 @@ class FragmentSender:
         """Send like :meth:`Transport.send`. Return False if any fragment is dropped, which loses the whole message."""
         if len(message) <= SMALLEST_FRAME_BYTES:
             return self._transport.send(node_id, message)
-        remote_bytes_max = self._sizes.frame_bytes_of(node_id)
-        bytes_max = self._local_bytes_max if remote_bytes_max is None else min(remote_bytes_max, self._local_bytes_max)
+        bytes_max = min(self._sizes.frame_bytes_of(node_id), self._local_bytes_max)
         if len(message) <= bytes_max:
             return self._transport.send(node_id, message)
-        if remote_bytes_max is None:
-            return False  # this member does not support fragments, which doctor() reports
         self._number += 1
         step = min(bytes_max, FRAGMENT_BYTES_MAX) - FRAGMENT_HEADER_BYTES
         return all(

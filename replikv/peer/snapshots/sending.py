@@ -73,7 +73,7 @@ class SnapshotSender:
         transport: Transport,
         settings: Settings,
         report: Callable[[str, bool], None],
-        frame_bytes_of: Callable[[str], int | None],
+        frame_bytes_of: Callable[[str], int],
         serialize: Serialize | None = None,
     ) -> None:
         self._storage = storage
@@ -219,14 +219,7 @@ class SnapshotSender:
         )
 
     async def _send_chunk(self, channel: Channel, node_id: str, chunk: bytes, rate_limiter: RateLimiter) -> None:
-        theirs = self._frame_bytes_of(node_id)
-        fragment_bytes = (self._frame_bytes_max if theirs is None else min(theirs, self._frame_bytes_max)) - len(CHUNK)
-        if len(chunk) > fragment_bytes and theirs is None:
-            raise TransferError(
-                f"a chunk of {len(chunk):,} bytes is larger than a frame, and {node_id} runs an earlier replikv"
-                f" release that does not support fragmented chunks: upgrade {node_id}, or raise"
-                " Settings.frame_bytes_max on this peer"
-            )
+        fragment_bytes = min(self._frame_bytes_of(node_id), self._frame_bytes_max) - len(CHUNK)
         due = rate_limiter.reserve(len(chunk))
         while due > trio.current_time() + KEEPALIVE_INTERVAL_S:
             await trio.sleep(KEEPALIVE_INTERVAL_S)
