@@ -196,7 +196,7 @@ class Simulation(World):
                 lambda raft, entry: entry.index <= self._last_oversized and too_large(raft, entry),
             )
             if self.options.starts_at_version_2:
-                start_at_version_2(patch)
+                start_at_version_2(self, patch)
             if self.options.slow_transfers:
                 patch.set(receiving, "WRITE_BYTES", 256)
             # These diagnostics read real clocks, which must not influence a run.
