@@ -1,6 +1,6 @@
 """Writes a release's golden files into the current directory. Its argument is the tree with the release's package.
 
-Golden files are never rewritten, so this only has to work with the latest release and the working tree.
+Golden files are never rewritten, so this only has to work with the working tree, which becomes the next release.
 """
 
 import dataclasses
@@ -81,7 +81,7 @@ TEXTS = Texts(
 
 
 def peer(node, directory, network, **arguments):
-    settings = Settings(cluster_name="shop", zone=ZONES[node], wal_segment_bytes=64 * 1024, bulk_snapshot_keys=2)
+    settings = Settings(cluster_name="shop", zone=ZONES[node], wal_segment_bytes=64 * 1024)
     transport = MemoryTransport(network)
     return Cluster(
         node, members=MEMBERS, data_dir=directory / node, transport=transport, settings=settings, **arguments
@@ -100,9 +100,7 @@ def change_setting():
 
 
 async def write_lease_commands(cluster):
-    """From command version 5, record the deadlines of the existing leases, and then erase that of a new one."""
-    if cluster.status().commands_version < 5:
-        return
+    """Record the deadlines of the existing leases, and then erase that of a new one."""
     lease = await cluster.store.grant_lease(TTL_S, id=(1 << 52) + cluster.store.revision)
     await trio.sleep(2 * ELAPSED_S)
     for node in "ba":
@@ -121,8 +119,6 @@ async def write_cluster():
         async with cluster:
             store = cluster.store
             await store.update(VALUES)
-            while cluster.status().commands_version < 4:  # noqa: ASYNC110  # no event reports an upgrade
-                await trio.sleep(0.05)
             await trio.to_thread.run_sync(change_setting)
             await store.put("leased/snapshot", 1, ttl_s=TTL_S)
             await write_lease_commands(cluster)
@@ -131,8 +127,7 @@ async def write_cluster():
             await write_lease_commands(cluster)
             await cluster.backup("one-off.backup")
             facts = {"revision": store.revision, "leases": sorted(store.leases()), "origin": cluster.status().origin}
-            if cluster.status().commands_version >= 5:
-                facts["key_leases"] = [store.entry(key).lease for key in store.keys("leased/")]
+            facts["key_leases"] = [store.entry(key).lease for key in store.keys("leased/")]
             for other in others:
                 await other.store.barrier()
             stop.set()
