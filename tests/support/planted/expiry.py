@@ -7,7 +7,6 @@ from typing import Final
 from replikv.machine.keyvalue import KeyValueMachine
 from replikv.machine.leases import Leases, LeasesRestorer
 from replikv.peer.leases import checkpoints
-from replikv.peer.leases.blocks import PEER_CHOSEN_IDS
 from replikv.peer.leases.checkpoints import Checkpoints
 from replikv.peer.leases.handover import LeaseHandover
 from replikv.peer.leases.server import LeaseServer
@@ -54,11 +53,10 @@ def reclaim_a_renewed_key_lease(_: Original, self: KeyValueMachine, lease: int) 
 
 @bug(focus="applications", seeds=10)
 @replaces(LeaseNotes, "add")
-def record_lease_ids_in_advance(original: Original, self: LeaseNotes, lease: int, granted: Collection[int]) -> None:
-    """Bug: the notes include a process's next lease IDs, so a restart deletes the keys with a TTL that got them."""
-    for each in range(lease, lease + (32 if lease in PEER_CHOSEN_IDS else 1)):
-        if each not in self._slots:
-            original(self, each, granted)
+def record_the_leases_of_others(original: Original, self: LeaseNotes, lease: int, granted: Collection[int]) -> None:
+    """Bug: the notes include leases that the process does not hold, so a restart deletes keys with a TTL."""
+    for each in sorted({lease, *granted} - self._slots.keys()):
+        original(self, each, granted)
 
 
 # -- too late ----------------------------------------------------------------------------------------------------------
