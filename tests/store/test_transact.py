@@ -1,6 +1,8 @@
 """``txn`` and ``transact``: arguments, results, errors, and retries after a conflict."""
 
 import functools
+import gc
+import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -459,3 +461,23 @@ async def test_a_range_with_limit_0_returns_no_keys(store: Store) -> None:
     await store.update({"a": 1, "b": 2})
     done = await store.txn([], [GetRange(limit=0), GetRange(limit=1), GetRange()])
     assert [[], ["a"], ["a", "b"]] == [[entry.key for entry in entries] for entries in done.results]
+
+
+async def test_an_exception_from_the_function_is_freed_without_the_garbage_collector(store: Store) -> None:
+    """Its traceback keeps the transaction and everything that the function read."""
+
+    class RefusedError(Exception):
+        pass
+
+    def refuse(tx: Transaction) -> None:
+        raise RefusedError
+
+    gc.disable()
+    try:
+        try:
+            await store.transact(refuse)
+        except RefusedError as exc:
+            error = weakref.ref(exc)
+        assert error() is None
+    finally:
+        gc.enable()
