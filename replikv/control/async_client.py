@@ -8,6 +8,8 @@ from typing import Any, Final
 
 import trio
 
+from replikv.control.protocol import RELEASE_PROBE, probe_refusal
+from replikv.errors import ConfigurationError
 from replikv.process.sigpipe import NO_SIGNAL
 from replikv.process.threads import run_in_thread
 from replikv.storage.socket_files import CHALLENGE_BYTES, HOST, LoopbackAddress, random_field, short_path, unix_socket
@@ -31,26 +33,43 @@ class AsyncClient:
 
     def __init__(self, socket: trio.socket.SocketType) -> None:
         self._socket = socket
+        self._received = bytearray()
+
+    async def check_peer(self, path: Path) -> None:
+        """Read the greeting. Raises CallError if the peer cannot be used, or OSError if the connection is lost."""
+        if "release" not in await self._receive():
+            await self._send(RELEASE_PROBE)
+            if reason := probe_refusal(path, await self._outcome(lambda _: None)):
+                raise CallError(ConfigurationError.__name__, reason)
 
     async def call(self, name: str, arguments: dict[str, Any], on_item: Callable[[Any], None] = lambda _: None) -> Any:
         """Make a call and return its result. Raises CallError, or OSError if the connection is lost."""
-        request, received = {"id": 1, "call": name, "arguments": arguments}, b""
+        await self._send({"id": 1, "call": name, "arguments": arguments})
+        if "error" in (answer := await self._outcome(on_item)):
+            raise CallError(answer["error"], answer["message"])
+        return answer.get("result")
+
+    async def _send(self, request: dict[str, Any]) -> None:
         await self._socket.send(json.dumps(request).encode() + b"\n", NO_SIGNAL)
-        while data := await self._socket.recv(1 << 17):
-            *lines, received = (received + data).split(b"\n")
-            for answer in map(json.loads, lines):
-                if "item" in answer:
-                    on_item(answer["item"])
-                elif "error" in answer:
-                    raise CallError(answer["error"], answer["message"])
-                elif "id" in answer:
-                    return answer.get("result")
-        raise ConnectionResetError("the peer closed the connection")
+
+    async def _outcome(self, on_item: Callable[[Any], None]) -> dict[str, Any]:
+        while "item" in (answer := await self._receive()):
+            on_item(answer["item"])
+        return answer
+
+    async def _receive(self) -> dict[str, Any]:
+        while (end := self._received.find(b"\n")) < 0:
+            if not (data := await self._socket.recv(1 << 17)):
+                raise ConnectionResetError("the peer closed the connection")
+            self._received += data
+        answer: dict[str, Any] = json.loads(self._received[:end])
+        del self._received[: end + 1]
+        return answer
 
 
 @contextlib.asynccontextmanager
 async def open_client(path: Path) -> AsyncGenerator[AsyncClient]:
-    """Connect to the control socket at ``path``. Raises OSError."""
+    """Connect to the control socket at ``path``. Raises OSError, or CallError if the peer cannot be used."""
     loopback = await run_in_thread(LoopbackAddress.read, path)
     with trio.socket.from_stdlib_socket(unix_socket()) if loopback is None else trio.socket.socket() as socket:
         if loopback is None:
@@ -58,7 +77,9 @@ async def open_client(path: Path) -> AsyncGenerator[AsyncClient]:
                 await socket.connect(address)
         else:
             await _connect_loopback(socket, loopback)
-        yield AsyncClient(socket)
+        client = AsyncClient(socket)
+        await client.check_peer(path)
+        yield client
 
 
 async def _connect_loopback(socket: trio.socket.SocketType, address: LoopbackAddress) -> None:

@@ -11,7 +11,7 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 import replikv.errors
-from replikv.control.protocol import VERSION
+from replikv.control.protocol import RELEASE_PROBE, VERSION, probe_refusal
 from replikv.errors import ConfigurationError, ReplikvError, UnavailableError, with_cli_message
 from replikv.process.sigpipe import NO_SIGNAL
 from replikv.storage.socket_files import open_connection
@@ -51,7 +51,8 @@ class ControlClient:
                 ...
 
     Calls block, and raise replikv's usual exceptions. NoPeerError, an UnavailableError, means that no peer is
-    listening, or that :meth:`call` got no response within ``answer_s`` (30 seconds by default).
+    listening, or that :meth:`call` got no response within ``answer_s`` (30 seconds by default). Connecting to a peer
+    of a release before 0.7.0 raises ConfigurationError.
     """
 
     def __init__(self, path: Path, *, answer_s: float = ANSWER_TIMEOUT_S) -> None:
@@ -68,16 +69,26 @@ class ControlClient:
             raise _unreachable(path, exc) from exc
         self._file = self._socket.makefile("rb")
         try:
-            greeting = self._receive()
+            self._check_peer()
         except BaseException:
             self._file.close()
             self._socket.close()
             raise
+
+    def _check_peer(self) -> None:
+        greeting = self._receive()
         if greeting.get("replikv-control") != VERSION:
             raise ConfigurationError(
-                f"the peer at {path} uses protocol version {greeting.get('replikv-control')}, but this command uses"
-                f" version {VERSION}; use the same replikv release as the peer"
+                f"the peer at {self.path} uses protocol version {greeting.get('replikv-control')}, but this command"
+                f" uses version {VERSION}; use the same replikv release as the peer"
             )
+        if "release" not in greeting:
+            with contextlib.suppress(ConnectionError):  # the peer closed the connection; its response explains why
+                self._send(RELEASE_PROBE)
+            while "item" in (answer := self._receive()):
+                pass
+            if reason := probe_refusal(self.path, answer):
+                raise ConfigurationError(reason)
 
     def __enter__(self) -> Self:
         return self

@@ -1,7 +1,7 @@
 """The control socket protocol: JSON lines over a stream socket, as described in ``docs/format.md``.
 
-The peer first sends a line with the protocol version. Each request is a line with an ``id``, the name of a ``call`` and
-its ``arguments``. Each response carries its request's ``id`` and one of the following:
+The peer first sends a line with the protocol version and its release. Each request is a line with an ``id``, the name
+of a ``call`` and its ``arguments``. Each response carries its request's ``id`` and one of the following:
 
 - ``item``: one result of a streaming call; more responses follow.
 - ``result``: the call completed.
@@ -11,15 +11,17 @@ A line with an ``id`` and ``"cancel": true`` cancels a long-running call, such a
 """
 
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from replikv.storage.socket_files import short_path, unix_socket
 
 __all__ = [
     "LEASES_MAX",
     "LINE_BYTES_MAX",
+    "RELEASE_PROBE",
     "VERSION",
     "control_path",
+    "probe_refusal",
     "short_path",
     "startup_path",
     "unix_socket",
@@ -33,6 +35,25 @@ LINE_BYTES_MAX: Final = 8 * 1024 * 1024
 
 LEASES_MAX: Final = 1000
 """The maximum number of IDs in one ``leases`` call."""
+
+RELEASE_PROBE: Final = {"id": 0, "call": "services", "arguments": {"prefix": "no such scope/"}}
+"""The first request to a peer whose greeting names no ``release``, which is true of 0.7.0 and all earlier ones.
+
+Of those, only 0.7.0 is supported, and only it knows this call. The others would fail in ways that a client cannot
+detect, for example by not masking a secret.
+"""
+
+
+def probe_refusal(path: Path, answer: dict[str, Any]) -> str | None:
+    """Return why a peer that gave this answer to ``RELEASE_PROBE`` cannot be used, or None if it can."""
+    if answer.get("error") != "ConfigurationError":
+        return None
+    if answer["id"] is None:  # the peer refused the whole connection
+        return str(answer["message"])
+    return (
+        f"the peer at {path} runs a release of replikv before 0.7.0, which this one does not support; use the same"
+        " release as that peer, or upgrade the peer"
+    )
 
 
 def control_path(data_dir: Path | None, setting: str) -> Path | None:

@@ -25,6 +25,7 @@ from replikv.process.threads import run_in_thread
 from replikv.storage.filesystem import FULL_ERRNOS
 from replikv.transport.connection import close_inherited
 from replikv.transport.sending import NoSigpipeStream
+from replikv.version import __version__
 
 if TYPE_CHECKING:
     from replikv.cluster.cluster import Cluster
@@ -162,7 +163,7 @@ class ClientConnection:
         async with self._stream, trio.open_nursery() as nursery:
             with contextlib.suppress(*DISCONNECT_ERRORS):
                 try:
-                    await self._send({"replikv-control": VERSION, "node": self._node_id})
+                    await self._send({"replikv-control": VERSION, "node": self._node_id, "release": __version__})
                     if refused:
                         raise ConfigurationError(f"this peer already has {CLIENTS_MAX} clients; disconnect one of them")
                     while (line := await self._requests.next()) is not None:

@@ -3,12 +3,15 @@
 import contextlib
 import json
 import os
+import socket
 import stat
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
 import trio
+from support.control_sockets import write_address_file
 from support.systems import WINDOWS, refuse_unix_sockets
 
 from replikv import (
@@ -26,6 +29,7 @@ from replikv.control.client import ControlClient, NoPeerError, open_connection
 from replikv.control.listener import Handshakes, listen
 from replikv.control.protocol import LINE_BYTES_MAX
 from replikv.control.server import CALLS_MAX, CLIENTS_MAX
+from replikv.storage.socket_files import HOST, random_field
 
 in_thread = trio.to_thread.run_sync
 
@@ -250,6 +254,32 @@ async def test_the_number_of_clients_is_limited(tmp_path):
                 assert clients[0].call("doctor") == []
 
         await in_thread(use)
+
+
+@pytest.mark.parametrize(
+    ("answer", "refusal"),
+    [
+        ({"id": 0, "result": None}, None),
+        ({"id": 0, "error": "ClusterClosedError", "message": "still starting"}, None),
+        ({"id": 0, "error": "ConfigurationError", "message": "unknown call"}, "a release of replikv before 0.7.0"),
+        ({"id": None, "error": "ConfigurationError", "message": "too many clients"}, "too many clients"),
+    ],
+)
+def test_a_peer_whose_greeting_names_no_release_must_know_a_call_of_0_7(tmp_path, answer, refusal):
+    def serve():
+        with listener.accept()[0] as connection, connection.makefile("rb") as lines:
+            connection.sendall(address.challenge(lines.readline().strip(), random_field()))
+            lines.readline()
+            connection.sendall(b'{"replikv-control": 1, "node": "a"}\n')
+            lines.readline()
+            connection.sendall(json.dumps(answer).encode() + b"\n")
+
+    with socket.create_server((HOST, 0)) as listener, ThreadPoolExecutor() as pool:
+        address = write_address_file(tmp_path / "control.sock", listener)
+        pool.submit(serve)
+        expected = pytest.raises(ConfigurationError, match=refusal) if refusal else contextlib.nullcontext()
+        with expected, ControlClient(tmp_path / "control.sock"):
+            pass
 
 
 async def test_requests_above_the_per_client_limit_are_queued_and_all_answered(tmp_path):

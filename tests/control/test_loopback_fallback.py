@@ -18,7 +18,7 @@ import trio
 from structlog.testing import capture_logs
 from support.systems import WINDOWS, WINE, refuse_unix_sockets
 
-from replikv import Cluster
+from replikv import Cluster, __version__
 from replikv.control.client import ControlClient, NoPeerError, socket_of
 from replikv.control.listener import HANDSHAKES_MAX
 from replikv.control.server import CLIENTS_MAX
@@ -97,7 +97,7 @@ async def test_a_client_written_from_the_specification_can_authenticate(cluster,
             peer_nonce, peer_proof = lines.readline().split()
             assert proof(b"peer", NONCE, peer_nonce) == peer_proof
             connection.sendall(proof(b"client", NONCE, peer_nonce) + b"\n")
-            assert {"replikv-control": 1, "node": "a"} == json.loads(lines.readline())
+            assert {"replikv-control": 1, "node": "a", "release": __version__} == json.loads(lines.readline())
 
     await in_thread(use)
 

@@ -47,10 +47,10 @@ async def start_worker(nursery: trio.Nursery, peer: Peer, socket: Path) -> None:
                 status = await _copy(peer, socket, loader, {})
                 if status is None and (joiner := peer.supervisor.joiner) is not None and joiner.awaits_renewal:
                     status = await _copy(peer, socket, loader, {"despite_quorum": True})
-            except OSError:
-                pass  # the host's peer is starting or moving to another process
+            except OSError, CallError:
+                pass  # the host's peer is starting, moving to another process, or too old
             except TransferError:
-                loader = None  # the host's peer runs an earlier release, or its snapshot is unavailable
+                loader = None  # the snapshot of the host's peer is unavailable
         peer.monitor.start_waiting(status)
 
 
@@ -99,7 +99,7 @@ def _status(peer: Peer, fields: dict[str, Any]) -> Status:
     members = {name: Member(**member) for name, member in fields["members"].items()}
     assert peer.supervisor.config.joining is not None
     members[peer.node_id] = Member(peer.supervisor.config.joining.address, "learner", peer.settings.zone)
-    # The host's peer may run a release that reports fewer or more fields.
+    # During a rolling upgrade, the host's peer may report fewer or more fields.
     status = Status(**{field.name: fields[field.name] for field in dataclasses.fields(Status) if field.name in fields})
     if status.leader is not None:
         status = dataclasses.replace(status, leader=None, leader_for_s=0.0)
