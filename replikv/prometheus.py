@@ -219,7 +219,7 @@ def _samples_of(job: JobStatus, now: float) -> Iterator[JobSample]:
     if last is not None and last.duration_s >= 0:
         yield JobSample("job_last_duration_seconds", labels, last.duration_s)
     succeeded = history.succeeded
-    if last is not None and last.outcome == "done":  # a release without history records its runs only in the state
+    if last is not None and last.outcome == "done":  # a run that was stored before 0.2.0 is missing from the history
         succeeded = max(succeeded, last.started + max(last.duration_s, 0.0))
     yield JobSample("job_last_success_timestamp_seconds", labels, succeeded)
     running_s = max(now - state.started, 0.0) if state.outcome == "running" else 0.0

@@ -1,8 +1,8 @@
 """Implements ``Cluster.snapshot`` for workers and guests, whose own peers have no disk.
 
 The host's peer receives entries independently, so it may lag behind the caller. The caller polls its ``status`` until
-it has caught up, and then calls ``snapshot``. Every release has both calls. They share a connection, because a process
-that took over the host's peer between them might have applied less.
+it has caught up, and then calls ``snapshot``. The two calls share a connection, because a process that took over the
+host's peer between them might have applied less.
 """
 
 import contextlib

@@ -6,7 +6,7 @@ lease belongs to the client, which can have any peer renew it.
 
 Invariant: once the client has been told that it holds a resumable claim, only the client or expiry can end the lease.
 The lease is in neither ``LeaseHolders`` nor the lease notes, so a shutdown does not revoke it, and neither does a
-successor of any release.
+successor.
 """
 
 import contextlib

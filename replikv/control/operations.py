@@ -409,8 +409,8 @@ class Operations:
         """See ``ServiceRegistry.drain``.
 
         The result has four flags. ``was_listed`` and ``was_drained`` describe the address before the call.
-        ``kept_earlier`` means that an earlier drain stays in place, because it lasts at least as long. ``relisted``
-        means that a process that ignores drains listed the address again within half a second.
+        ``kept_earlier`` means that an earlier drain stays in place, because it lasts at least as long. ``relisted`` is
+        always false.
         """
         return await drain_service(EndpointKeys(self._cluster.store.scoped(prefix), service, address), ttl_s)
 

@@ -15,9 +15,6 @@ __all__ = ["drain_service", "list_services"]
 SLICE_KEYS: Final = 100
 """How many keys to examine before yielding to other tasks."""
 
-RELISTING_S: Final = 0.5
-"""How long to watch for a process that ignores a drain. It normally lists its address again within milliseconds."""
-
 
 async def list_services(
     root: Store, scope: str, send: Callable[[object], Awaitable[None]], shown: Callable[[Entry], Any]
@@ -42,7 +39,4 @@ def _names(entry: Entry) -> dict[str, Any]:
 async def drain_service(keys: EndpointKeys, ttl_s: float | None) -> dict[str, bool]:
     """Implement the ``drain_service`` call."""
     result = await keys.drain(ttl_s)
-    with trio.move_on_after(RELISTING_S if result.was_listed else 0):
-        async with keys.root.watch(key=keys.endpoint, kinds=["put"], snapshot=True) as puts:
-            await anext(puts)
-    return result._asdict() | {"relisted": keys.is_drained and keys.endpoint in keys.root}
+    return result._asdict() | {"relisted": False}  # the CLI of 0.7.0 requires this field

@@ -53,7 +53,7 @@ BACKOFF_S: Final = (1.0, 600.0)
 """The delay before the second attempt of a job or a callback, and the limit up to which it doubles."""
 
 NEVER: Final = 32_503_680_000.0
-"""The value of ``next`` while no run is planned. It is a real date, in the year 3000, for earlier releases to show."""
+"""The value of ``next`` while no run is planned. It is a date in the year 3000, and is stored as such."""
 
 FOREVER: Final = "forever"
 """The value of ``when`` for a permanent task. See ``recipes/jobs/permanent.py``."""
@@ -122,9 +122,9 @@ class JobState:
     duration_s: float = -1.0
     """The duration of the last run, or a negative number if unknown."""
     error: str = ""
-    # -- Releases before history and retries drop the remaining fields whenever they write the state. --
+    # -- A state that was stored before 0.2.0 lacks the remaining fields. --
     attempt: int = 0
-    """How many runs have been claimed for this ``due`` time. It is 0 if an earlier release wrote the state."""
+    """How many runs have been claimed for this ``due`` time. It is 0 in a state stored before 0.2.0."""
     failures: int = 0
     """How many of the earlier attempts raised an exception or timed out."""
     crashes: int = 0
@@ -144,7 +144,7 @@ class JobState:
     conflict_at: float = 0.0
     """When to start reporting that conflict. Until then, the functions may be two versions of one during a deploy."""
     schedule_error: str = ""
-    """Why the schedule's function has no valid result. It is stored only if set, and releases up to 0.4.0 drop it."""
+    """Why the schedule's function has no valid result. It is stored only if set."""
 
     @classmethod
     def of(cls, stored: object) -> JobState:

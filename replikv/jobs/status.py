@@ -6,7 +6,7 @@ A name conflict is reported immediately, unless the functions differ only in the
 differences also occur during a deployment, so they are reported after ten minutes. A conflict between explicit names,
 or between functions with the same module name, code and schedule, cannot be detected.
 
-Stored errors are masked again when they are shown, because releases up to 0.5.0 store the passwords in URLs.
+Stored errors are masked again when they are shown, because those stored up to 0.5.0 may have passwords in URLs.
 """
 
 import contextlib
@@ -167,7 +167,7 @@ class JobStatus:
         state, (least_s, most_s) = self.state, TOLERANCE_S
         if state.interval_s:
             interval_s = max(state.interval_s, state.next - state.started)  # a cron line's intervals can differ
-        else:  # the job has not run yet, or only under an earlier release
+        else:  # the job has not run yet, or its state was stored before 0.2.0
             interval_s = state.next - state.due if state.due else most_s
         tolerance_s = max(2 * interval_s, least_s)
         if self.is_running and state.outcome == "running" and now - state.started > tolerance_s:

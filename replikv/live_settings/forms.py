@@ -1,8 +1,8 @@
 """Converts a setting's value, such as an enum member, a URL or a nested model, to a form that the map can store.
 
-The forms are those that a class already accepts from the CLI or a file, so earlier releases read them too. A form says
-nothing about its original type, and a union or a validator could read it as something else. Each write is therefore
-read back through the class, and refused unless the field would hold the value that was written. That rules out:
+The forms are those that a class already accepts from the CLI or a file. A form says nothing about its original type,
+and a union or a validator could read it as something else. Each write is therefore read back through the class, and
+refused unless the field would hold the value that was written. That rules out:
 
 - A nested object that a deeper key would override. Write to the deeper keys, or delete them.
 - An ambiguous type, such as a ``Path`` for a field of type ``Any`` or ``str | Path``.

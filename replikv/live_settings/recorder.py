@@ -5,8 +5,8 @@ change knows its author. That process writes the record before the call that mad
 entry if it can (see ``predictions.py``), and otherwise in a second round.
 
 If no record appears within a second or two, the other processes write one without an author. That covers an expired
-lease, a peer that runs an earlier release, and a process that died between the change and its record. If no running
-process has bound the setting, the change is recorded at the next startup, without a time.
+lease, and a process that died between the change and its record. If no running process has bound the setting, the
+change is recorded at the next startup, without a time.
 
 A process without the settings class cannot tell which keys are settings, or which are secret. It remembers who made its
 recent writes, and adds the author to the records of those writes when they appear.

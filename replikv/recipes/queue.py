@@ -8,10 +8,10 @@ A queue named "mails" stores these keys under ``queues/mails/``, where NUMBER is
   lease, so it is deleted with that lease. After a failure, the claim remains without a consumer: its value becomes the
   delivery count, and it is attached to a lease that is never renewed and whose TTL is the backoff delay.
 - ``deliveries/NUMBER``: a key whose version counts the item's deliveries. If its value is a number, that many versions
-  do not count, because the consumer gave up before it received the item. Earlier releases count those too.
+  do not count, because the consumer gave up before it received the item.
 - ``dead/NUMBER``: an item that was dead-lettered after too many deliveries.
-- ``failures/NUMBER``: a dead item's delivery count and last error. Earlier releases do not write this key.
-- ``waiting/...``: an idle consumer's place in line; see ``queue_line.py``. Earlier releases ignore these keys.
+- ``failures/NUMBER``: a dead item's delivery count and last error. Items stored by early releases lack this key.
+- ``waiting/...``: an idle consumer's place in line; see ``queue_line.py``.
 
 Each of these invariants is enforced by the comparisons of a single transaction:
 
@@ -21,8 +21,7 @@ Each of these invariants is enforced by the comparisons of a single transaction:
 3. Transactions that claim or dead-letter an item compare its delivery count. They therefore cannot act on stale state,
    and no item is delivered more than ``max_deliveries`` times.
 4. An item keeps its key, and its claim is a separate key, so a requeued item keeps its original position.
-5. An item that is waiting to be retried has a claim, so consumers running any release skip it until the backoff delay
-   has passed.
+5. An item that is waiting to be retried has a claim, so consumers skip it until the backoff delay has passed.
 6. A put, a revival and a dead letter never overwrite an item, whatever the counter says. ``queue_numbers.py`` describes
    what protects a batch that fills its command.
 
@@ -225,8 +224,7 @@ class Queue:
     An item whose consumer raises an exception has *failed*. It is retried with exponential backoff, and later items are
     delivered in the meantime. After ``max_deliveries`` deliveries, the item is dead-lettered and a warning is logged;
     see :meth:`dead_items`. The backoff delay is a lease, so it does not depend on any consumer's clock. It can last a
-    few heartbeats longer than requested, or longer still after a leader crashes. During a rolling upgrade, consumers
-    that run a release without backoff respect existing delays, but the items that fail there are retried immediately.
+    few heartbeats longer than requested, or longer still after a leader crashes.
 
     A consumer that was paused may briefly keep working on an item that has been redelivered, but it cannot acknowledge
     that item. If another process deletes a consumer's claim, the item can be taken again immediately.
@@ -620,7 +618,7 @@ class Queue:
     async def _unused_number(self, prefix: str, number: str) -> str:
         """Return the number for an item that moves to ``prefix``: its own, or a new one if that is in use.
 
-        After a purge or an import, an earlier release can give a new item the number of a dead one.
+        In a queue that an earlier release stored, an item can have the same number as a dead one.
         """
         if prefix + number not in self._store:
             return number

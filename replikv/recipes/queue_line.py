@@ -9,7 +9,7 @@ restore. The waiting tasks of one Queue object share a group, which keeps their 
 therefore overtaken only once.
 
 The line decides only *when* a consumer sends a claim, so no delivery guarantee depends on it. A consumer's first
-attempt ignores the line, as do ``take_nowait`` and earlier releases.
+attempt ignores the line, as does ``take_nowait``.
 """
 
 import contextlib

@@ -5,8 +5,7 @@ dict, whose fields are ignored. A drain with a TTL has a lease that nothing rene
 revocation that an outage delays could hit a later lease with the same ID.
 
 Invariant: the record is written in the transaction that deletes the endpoint's key, and a registration creates that key
-only in a transaction that finds no record. A process of 0.6.0 or earlier creates the key regardless. It is then left in
-place, because deleting it again would start an endless exchange of writes.
+only in a transaction that finds no record.
 """
 
 import contextlib

@@ -47,7 +47,7 @@ def with_lease_id(found: dict[str, Any]) -> dict[str, Any]:
 
 def encode_setting(row: dict[str, Any]) -> dict[str, Any]:
     """Return a row of the ``settings`` call with every value encoded as JSON text."""
-    row = {**row, **row.get("texts", {})}  # the form edits what the class takes, not what it makes of it
+    row = {**row, **row["texts"]}  # the form edits what the class takes, not what it makes of it
     return with_lease_id(row) | {
         **{name: _text(row[name]) for name in ("value", "default", "initial")},
         "choices": row["choices"] and [_text(choice) for choice in row["choices"]],

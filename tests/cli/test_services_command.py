@@ -115,3 +115,10 @@ def test_an_import_leaves_out_the_drains_in_an_export_of_0_6(cluster, tmp_path):
     (tmp_path / "export.jsonl").write_text("".join(f"{json.dumps(line)}\n" for line in lines), "utf-8")
     assert 0 == main(["import", str(tmp_path / "export.jsonl"), "--prefix", "team/"])
     assert (["team/kept"], []) == (list(cluster.store), list(cluster.store.keys("_replikv/")))
+
+
+def test_an_address_that_is_listed_despite_its_drain_is_marked(cluster, services):
+    """An etcd client writes the endpoint's key without looking for a drain."""
+    services("drain", "payments", "a:1")
+    cluster.store.put("services/payments/a:1", {}, lease=cluster.store.grant_lease(60))
+    assert "drained, but listed" in services()[0]

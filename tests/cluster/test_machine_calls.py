@@ -12,6 +12,7 @@ from structlog.testing import capture_logs
 from support.banks import Bank, accounts
 from support.clusters import running
 from support.mixed_releases import mixed_cluster, release
+from support.releases import LATEST
 from support.workers import starter
 
 from replikv import (
@@ -243,7 +244,7 @@ async def test_a_command_without_a_valid_result_still_has_the_outcome_applied(au
 
 @pytest.mark.slow
 async def test_a_member_of_the_last_release_computes_the_same_results(autojump_clock, tmp_path):
-    old = release("992b0f6")
+    old = release(LATEST)
     methods = {name: getattr(Bank, name) for name in ("__init__", "snapshot", "restore")}
     methods["apply"] = lambda self, position, command: Careless.apply(self.careless(), position, command)
 

@@ -157,7 +157,7 @@ async def test_a_waiting_call_fails_as_soon_as_the_worker_shuts_down(autojump_cl
 async def test_it_keeps_serving_while_the_previous_worker_holds_the_directory(
     autojump_clock, tmp_path, monkeypatch, nursery, network
 ):
-    """On a hung disk, a worker that runs 0.6.0 frees its slot, but keeps the directory locked until it exits."""
+    """A dying process loses its locks one by one, so its slot can be free while the directory is still locked."""
     start = starter(tmp_path, monkeypatch, nursery, network)
     workers = await start_hosts(start)
     await workers["c.1"].store.put("key", 1)

@@ -6,6 +6,7 @@ import pytest
 import trio
 from support.mixed_releases import mixed_cluster, release
 from support.polling import until
+from support.releases import LATEST
 from support.workers import Total, start_hosts, starter
 
 import replikv
@@ -115,8 +116,8 @@ async def test_another_programs_worker_is_not_removed_for_an_upgrade_while_it_is
 
 @pytest.mark.slow
 async def test_only_workers_that_have_exited_are_removed_for_an_upgrade(autojump_clock, tmp_path):
-    """The leader and the old worker run 0.6.0. That worker is partitioned first, and then exits unnoticed."""
-    old_release = release("992b0f6")
+    """The leader and the old worker run the last release. That worker is partitioned, and then exits unnoticed."""
+    old_release = release(LATEST)
     old_release.StateMachine.register(Total)
     async with mixed_cluster(tmp_path) as hosts, trio.open_nursery() as nursery:
 
@@ -145,7 +146,7 @@ async def test_only_workers_that_have_exited_are_removed_for_an_upgrade(autojump
         with pytest.raises(UnavailableError, match=r"c\.2 has no StateMachine"):
             await new.propose(b"1")
         await old.shutdown()
-        await until(lambda: new.machine_version, 2 * VACANT_S + 1)  # 0.6.0 leaves no mark in its slot
+        await until(lambda: new.machine_version, 2 * VACANT_S + 1)
         assert (1, {"a", "b", "c", "c.1"}) == (new.machine_version, new.status().members.keys())
         await new.propose(b"1")
         nursery.cancel_scope.cancel()

@@ -24,15 +24,14 @@ class Shop:
     mail: Mail = dataclasses.field(default_factory=Mail)
 
 
-@pytest.fixture(params=[5, 2])
-async def cluster(request):
-    """A follower. For command version 2, a member that has never connected blocks the upgrade."""
-    async with running(absent="" if request.param == 5 else "c") as peers:
+@pytest.fixture
+async def cluster():
+    """A follower."""
+    async with running() as peers:
         cluster = (await peers.followers())[0]
         cluster.bind("s/", Shop())
         await cluster.store.put("s/discount", 10)
         await cluster.store.put("s/discount", 50, ttl_s=10)
-        assert request.param == cluster.status().commands_version
         yield cluster
 
 
@@ -50,7 +49,7 @@ async def test_an_edited_key_expires_at_its_original_time_and_stays_gone(cluster
     await peer.put("s/discount", 40, keep_ttl=True)
     (lease,) = await peer.leases([cluster.store.entry("s/discount").lease])
     assert (40, 4) == (cluster.store["s/discount"], round(lease["remaining_s"]))
-    assert lease["key_lease"] is (cluster.status().commands_version == 5)
+    assert lease["key_lease"] is True
     await trio.sleep(5)
     with pytest.raises(LeaseExpiredError):
         await peer.put("s/discount", 30, keep_ttl=True)
@@ -58,7 +57,6 @@ async def test_an_edited_key_expires_at_its_original_time_and_stays_gone(cluster
     assert 0 == (await peer.leases([lease["id"]]))[0]["remaining_s"]
 
 
-@pytest.mark.fast_cases(first=1)
 async def test_settings_that_are_saved_together_keep_their_own_ttls(cluster, peer, autojump_clock):
     await cluster.store.put("s/banner", "Sale", ttl_s=20)
     await edit(peer, {"s/discount": 40, "s/banner": "Big sale", "s/mail/host": "mx"})
@@ -95,7 +93,6 @@ async def test_an_undo_restores_a_temporary_value_as_temporary_and_a_permanent_o
         assert expected == (cluster.store["s/discount"], cluster.store.entry("s/discount").lease)
 
 
-@pytest.mark.fast_cases(first=1)
 async def test_an_undo_does_not_bring_back_an_expired_value(cluster, peer, autojump_clock):
     await edit(peer, {"s/discount": 40})
     await trio.sleep(15)

@@ -12,6 +12,7 @@ import trio
 from support.clusters import id_of, peer_of, running
 from support.mixed_releases import mixed_cluster, release
 from support.polling import until
+from support.releases import LATEST
 from support.tiers import long, slow
 
 import replikv
@@ -24,8 +25,6 @@ from replikv.machine.envelope import CommandKind
 from replikv.machine.reserved_keys import HISTORY_PREFIX
 from replikv.peer.applier import Applier
 from replikv.peer.requests.brackets import Bracket
-
-WITH_SECOND_ROUND = "992b0f6"
 
 
 @dataclasses.dataclass
@@ -325,7 +324,7 @@ async def test_the_guard_leaves_no_marker_and_spares_the_history_of_other_settin
 async def race(directory, seed):
     """Return the wrong records after writers of both releases have raced to write equal values, under faults."""
     draw, numbers = random.Random(seed), itertools.count(1)
-    old = release(WITH_SECOND_ROUND)
+    old = release(LATEST)
     packages = {"a": replikv, "b": old, "c": replikv, "d": replikv, "e": old}
     # The revision of each write that returned, or None if it changed nothing.
     outcomes: dict[str, int | None] = {}
@@ -337,8 +336,7 @@ async def race(directory, seed):
 
     async def write(name, value):
         package, store, author = packages[name], hosts[name].store, f"{name} {next(numbers)}"
-        layer = "live_settings" if package is replikv else "store.bound"
-        module = importlib.import_module(f"{package.__name__}.{layer}.attribution")
+        module = importlib.import_module(f"{package.__name__}.live_settings.attribution")
         timeout_s, kind = draw.choice([0.003, 30, 30, 30]), draw.choice(["put", "edit", "edit", "expired lease"])
         await trio.sleep(draw.uniform(0, 0.004))
         origin = module.Attribution(author, "cli")

@@ -1,9 +1,9 @@
-"""After a write of a field's own type, another process has an equal value, even if it runs 0.4.0."""
+"""After a write of a field's own type, another process has an equal value, even if it runs the last release."""
 
 import pytest
 from harness.release_process import CURRENT, ReleaseProcess
 from programs.random_settings import CLASSES, bind_case
-from support.releases import check_out
+from support.releases import LATEST, check_out
 
 from replikv.blocking import Cluster
 from replikv.demo.ports import free_ports
@@ -13,7 +13,7 @@ from replikv.demo.ports import free_ports
     ("release", "seeds"),
     [
         pytest.param(None, range(25), marks=pytest.mark.slow),
-        pytest.param("9509c7b", range(50), marks=pytest.mark.long),
+        pytest.param(LATEST, range(50), marks=pytest.mark.long),
         pytest.param(None, range(25, 500), marks=pytest.mark.long),
     ],
 )

@@ -5,12 +5,10 @@ import time
 
 import pytest
 from harness.release_process import CURRENT, ReleaseProcess
-from support.releases import check_out
+from support.releases import LATEST, check_out
 from support.tiers import long
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux("replaces os.fdatasync")]
-
-RELEASE = "992b0f6"
 
 
 @pytest.fixture
@@ -33,9 +31,7 @@ def shut_down_during_a_sync(worker):
     assert {"closed": True} == worker.request(action="shut down")
 
 
-@pytest.mark.parametrize(
-    ("api", "successor"), [("threads", None), long("asyncio", None), pytest.param("asyncio", RELEASE, id="0.6.0")]
-)
+@pytest.mark.parametrize(("api", "successor"), [("threads", None), long("asyncio", None), ("asyncio", LATEST)])
 def test_another_worker_takes_over_once_the_sync_ends_although_the_process_lives_on(start, api, successor):
     first = start(api=api).wait_started()
     other = start(successor, api)
@@ -49,7 +45,7 @@ def test_another_worker_takes_over_once_the_sync_ends_although_the_process_lives
     first.check_running()
 
 
-@pytest.mark.parametrize("leaving", [long(None), RELEASE])
+@pytest.mark.parametrize("leaving", [None, long(LATEST)])
 def test_running_and_new_workers_take_over_once_the_stalled_process_is_killed(start, leaving):
     first = start(leaving).wait_started()
     other = start(api="asyncio")

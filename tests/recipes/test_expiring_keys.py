@@ -8,60 +8,59 @@ from support.clusters import running
 
 from replikv import KEEP, Cluster
 from replikv.control.inspection import describe_record, holders
+from replikv.peer.leases.blocks import PEER_CHOSEN_IDS
 from replikv.recipes import Barrier, Election, Lock, ReadWriteLock, Semaphore, ServiceRegistry
 from replikv.store.lowlevel.records import newest_changes
 
 VALUES = ["back at 5", "17:30", "see https://example.org/status", "", b"token", {"until": 5}, 7, None]
 
-# A member that has never connected keeps the cluster on command version 2.
-both_versions = pytest.mark.parametrize(("version", "absent"), [(5, ""), (2, "c")])
+
+async def put_with_key_lease(store, key, value):
+    await store.put(key, value, ttl_s=600)
+
+
+async def put_with_ordinary_lease(store, key, value):
+    """Store a key with a TTL in the form that it had below command version 5."""
+    await store.put(key, value, lease=await store.grant_lease(600, id=PEER_CHOSEN_IDS[store.revision]))
+
+
+both_forms = pytest.mark.parametrize("put_expiring", [put_with_key_lease, put_with_ordinary_lease])
 
 
 def addresses(endpoints):
     return [endpoint.address for endpoint in endpoints]
 
 
-@both_versions
-async def test_the_registry_ignores_expiring_keys(autojump_clock, version, absent):
-    async with running(absent=absent) as peers:
+@both_forms
+async def test_the_registry_ignores_expiring_keys(autojump_clock, put_expiring):
+    async with running() as peers:
         store = peers["a"].store.scoped("shop/")
         registry = ServiceRegistry(store)
         async with registry.register("pay", "here", metadata={"zone": "b"}):
             watch, balancer = registry.watch("pay"), registry.balancer("pay")
             assert ["here"] == addresses(await anext(watch))
             for number, value in enumerate(VALUES):
-                await store.put(f"services/pay/{number}", value, ttl_s=600)
+                await put_expiring(store, f"services/pay/{number}", value)
                 await store.setdefault(f"services/other/{number}", value, ttl_s=600)
             await store.put("services/pay/0", "back at 6", lease=KEEP)
             await store.keep_alive(store.entry("services/pay/1").lease)
-            assert version == peers["a"].status().commands_version
             assert (["pay"], ["here"]) == (registry.services(), addresses(registry.resolve("pay")))
             assert ["here"] * 3 == addresses(balancer.pick() for _ in range(3))
             with pytest.raises(trio.TooSlowError), trio.fail_after(1):
                 await anext(watch)
 
 
-@both_versions
-async def test_a_key_on_the_lease_of_a_lock_or_leadership_is_an_endpoint(autojump_clock, version, absent):
-    async with running(absent=absent) as peers:
+@both_forms
+async def test_a_key_on_the_lease_of_a_lock_or_leadership_is_an_endpoint(autojump_clock, put_expiring):
+    async with running() as peers:
         cluster, registry = peers["a"], ServiceRegistry(peers["b"].store)
-        await cluster.store.put("services/db/banner", "back at 5", ttl_s=600)
-        assert version == cluster.status().commands_version
+        await put_expiring(cluster.store, "services/db/banner", "back at 5")
         for claiming, others in ((cluster.lock("db"), 200), (cluster.leading("db"), 0)):
             async with claiming as claim:
                 await cluster.store.put("services/db/primary", {"node": "a"}, lease=claim.lease)
                 await cluster.store.update({f"assigned/{number}": 1 for number in range(others)}, lease=claim.lease)
                 await peers["b"].store.barrier()
                 assert ["primary"] == addresses(registry.resolve("db"))
-
-
-async def test_an_expiring_key_is_still_ignored_after_an_upgrade(autojump_clock):
-    async with running(absent="c") as peers:
-        await peers["a"].store.put("services/pay/banner", "back at 5", ttl_s=600)
-        late = await peers.start("c")
-        await trio.sleep(5)
-        await late.store.put("other", 1, ttl_s=600)
-        assert (5, []) == (late.status().commands_version, ServiceRegistry(late.store).resolve("pay"))
 
 
 @pytest.mark.parametrize(
@@ -82,15 +81,14 @@ async def test_an_expiring_key_with_an_address_is_an_endpoint(autojump_clock, na
         assert [name] == addresses(ServiceRegistry(cluster.store).resolve("pay"))
 
 
-@both_versions
-async def test_locks_and_their_listing_ignore_expiring_keys(autojump_clock, version, absent):
-    async with running(absent=absent) as peers:
+@both_forms
+async def test_locks_and_their_listing_ignore_expiring_keys(autojump_clock, put_expiring):
+    async with running() as peers:
         store, number = peers["a"].store, 0
         for recipe in ("locks", "read-write-locks", "semaphores", "elections", "barriers"):
             for value in VALUES:
                 number += 1  # with sequential lease IDs, each key would be named after its lease
-                await store.put(f"{recipe}/x/{number}", value, ttl_s=600)
-        assert version == peers["a"].status().commands_version
+                await put_expiring(store, f"{recipe}/x/{number}", value)
         assert ([], None) == (await holders(store), await Election(store, "x").leader())
         async with (
             Lock(store, "x").acquire_nowait(),

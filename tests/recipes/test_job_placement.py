@@ -61,17 +61,18 @@ async def test_idle_jobs_share_one_lease_write_nothing_and_are_not_listed_as_loc
             assert ["mail"] == [each["name"] for each in await holders(cluster.store)]
 
 
-async def test_a_process_that_owns_a_job_through_leading_keeps_it(autojump_clock):
-    """Processes of an earlier release elect a job's owner with ``cluster.leading()``."""
-    async with running() as peers:
-        owners = {}
-        async with peers["a"].leading("job 50%-0"):
-            for name in "bc":
-                declare(peers[name], 1, owners, seconds=1)
-            await trio.sleep(10)
-            assert {} == owners
-        await trio.sleep(1)
-        assert owners
+async def test_a_stored_candidate_without_an_origin_delays_a_job_only_until_its_lease_expires(autojump_clock):
+    """Before 0.2.0, a candidate's key ended with just its lease, and its value was the node ID."""
+    async with Cluster("a") as cluster:
+        owners, names = {}, {f"50%-{number}" for number in range(10)}
+        lease = await cluster.store.grant_lease(10)
+        for name in names:
+            await cluster.store.put(f"{job_state.JobKeys(name).candidates}{lease:016x}", "a", lease=lease)
+        declare(cluster, len(names), owners, seconds=1)
+        await trio.sleep(5)
+        assert set() < owners.keys() < names
+        await trio.sleep(10)
+        assert (names, []) == (owners.keys(), cluster.doctor())
 
 
 async def test_a_job_starts_anew_when_its_keys_are_deleted(autojump_clock):

@@ -213,7 +213,7 @@ async def test_a_consumer_in_line_learns_that_its_cluster_has_closed(autojump_cl
 
 
 @pytest.mark.slow
-async def test_waiting_in_line_writes_nothing_and_needs_no_new_command_version(autojump_clock):
+async def test_waiting_in_line_writes_nothing(autojump_clock):
     async with working() as workers:
         follower, _ = await workers.peers.followers()
         workers.nursery.start_soon(Hands().hold, Queue(follower.store, "mails"))
@@ -224,7 +224,6 @@ async def test_waiting_in_line_writes_nothing_and_needs_no_new_command_version(a
         await workers.peers.shutdown(id_of(workers.leader))
         await trio.sleep(5)
         assert 1 == follower.store.count(WAITING)
-        assert follower.status().commands_version < 5
 
 
 async def test_the_line_works_if_a_command_has_room_for_only_the_claim(autojump_clock):

@@ -8,7 +8,7 @@ import structlog.testing
 import trio
 from consuming import VISIBILITY_S, fail, left_behind, queue_of, take_all
 from support.clusters import id_of, running
-from support.mixed_releases import mixed_cluster, release
+from support.mixed_releases import mixed_cluster
 from support.polling import until
 from support.tiers import slow
 
@@ -160,17 +160,15 @@ async def test_no_item_is_lost_while_the_counter_keeps_being_rewound(autojump_cl
 @pytest.mark.slow
 @pytest.mark.parametrize("then", ["failure", "crash", "revival"])
 async def test_an_item_and_a_dead_letter_with_one_number_both_survive(autojump_clock, tmp_path, then):
-    old = release("9509c7b")
+    """Up to 0.4.0, a queue whose counter was deleted could store an item under the number of a dead one."""
     async with mixed_cluster(tmp_path) as hosts:
-        await hosts.start("a", old)
-        await hosts.start("bc")
+        await hosts.start("abc")
         await hosts.elect("b")
         store = hosts["b"].store
         queue = queue_of(store, max_deliveries=1)
         await queue.put("first")
         await fail(queue)
-        await store.delete(COUNTER)
-        assert await old.recipes.Queue(hosts["a"].store, "mails").put("second") == 1
+        await store.update({COUNTER: 1, key("items", 1): "second"})
         await hosts.kill("a")
 
         if then == "failure":
@@ -181,7 +179,7 @@ async def test_an_item_and_a_dead_letter_with_one_number_both_survive(autojump_c
                 async with package.recipes.Queue(cluster.store, "mails", visibility_s=VISIBILITY_S).take():
                     await trio.sleep_forever()
 
-            await hosts.start("a", old, hold)
+            await hosts.start("a", program=hold)
             await until(lambda: queue.statistics().held)
             await hosts.kill("a")
             await until(lambda: queue.statistics().waiting)

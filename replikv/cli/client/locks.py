@@ -81,7 +81,6 @@ def lock(peer: ControlClient, name: str, words: tuple[str, ...], no_wait: bool, 
 
     If the worker that runs this host's peer is replaced, the command keeps its lock and its token. If replikv is still
     waiting for the lock, it rejoins the queue at the back, or exits with code 6 if no worker takes over within the TTL.
-    Both workers must run a release after 0.6.0. If the old one does not, the lock is freed as soon as it is replaced.
 
     This is the same lock as a replikv.recipes.Lock with the same name.
     """

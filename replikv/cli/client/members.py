@@ -31,7 +31,7 @@ def status(peer: ControlClient, as_json: bool) -> None:
         "map": f"{info['keys']:,} keys, revision {info['revision']:,}",
         "log": f"entries {info['first_index']:,} to {info['last_index']:,}, applied {info['applied_index']:,}",
         "cluster": info["cluster_id"],
-        **({"backup": _last_backup(info)} if info.get("backup_location") else {}),
+        **({"backup": _last_backup(info)} if info["backup_location"] else {}),
     }.items():
         summary.add_row(Text(name, "dim"), Text(printable(text)))
     screen = console()

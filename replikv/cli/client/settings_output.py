@@ -192,7 +192,7 @@ def _description(row: Row) -> str:
 
 
 def _expiry(row: Row) -> str:
-    if not row.get("lease"):
+    if not row["lease"]:
         return ""
     if row.get("remaining_s") is None:
         return "has a TTL; the time left is unknown"

@@ -20,8 +20,8 @@ paused or partitioned worker still holds its lock, and so is never removed this 
 A starting worker reads the map from the newest snapshot in the data directory, and receives only the later commands
 from the host's peer (``peer/snapshots/references.py``). If there are many of those, or the cluster has a state machine,
 the host's peer first writes a new snapshot, which all starting workers share. A worker fetches the map over a
-connection only if it cannot read that file, or if the host's peer runs an earlier release, cannot reach the leader, is
-stalled, or has not started within three times ``connect_timeout_s``.
+connection only if it cannot read that file, or if the host's peer cannot reach the leader, is stalled, or has not
+started within three times ``connect_timeout_s``.
 
 Each process holds the keys and values once. Workers store no snapshots, and the worker that runs the host's peer shares
 its keys and values with that peer. A state machine, however, is duplicated with ``copy.deepcopy``.
@@ -245,9 +245,9 @@ class WorkerSlots:
     async def _wait_for_directory(self) -> None:
         """Wait until the previous holder of slot 0 has unlocked the data directory.
 
-        The slot can be free first: a dying process loses its locks one by one, and on a hung disk, 0.6.0 keeps the
-        directory until it exits. The directory may also belong to some other program, so a worker that is still
-        starting gives up after a while, or if it finds the host's peer running. Opening it raises DataDirInUseError.
+        The slot can be free first, because a dying process loses its locks one by one. The directory may also
+        belong to some other program, so a worker that is still starting gives up after a while, or if it finds the
+        host's peer running. Opening it then raises DataDirInUseError.
         """
         settings, began = self._config.settings, trio.current_time()
         limit_s = 0.0 if self._is_connection else STARTING_TIMEOUTS * settings.connect_timeout_s

@@ -2,7 +2,7 @@
 
 Each container has its own loopback interface, so every peer also listens on a Unix socket in that directory. The socket
 is named after the peer's port. Addresses and the handshake are therefore the same as over TCP, which remains the
-fallback for earlier releases and for systems without socket files.
+fallback for systems without socket files.
 """
 
 import contextlib

@@ -1,7 +1,7 @@
 """The rules for a ``forever()`` job, whose next run is due when the last one has ended.
 
-During a run, ``next`` is ``NEVER``, which also keeps releases up to 0.4.0 from reporting that the run takes too long.
-After a run, ``next`` is the time of the restart, and ``failures`` counts the runs in a row that ended early.
+During a run, ``next`` is ``NEVER``. After a run, it is the time of the restart, and ``failures`` counts the runs in a
+row that ended early.
 """
 
 import dataclasses

@@ -43,9 +43,9 @@ def is_settled(state: JobState) -> bool:
 
 
 async def settle(store: Store, job: Job) -> JobState | None:
-    """Record the last run of an idle job whose process has died or runs an earlier release, and return the new state.
+    """Record the last run of an idle job whose process has died, and return the new state.
 
-    Returns None if another process was faster.
+    This also adds a run that was stored before 0.2.0 to the history. Returns None if another process was faster.
     """
 
     def change(tx: Transaction, state: JobState, history: JobHistory) -> tuple[JobState, JobHistory]:
@@ -56,7 +56,7 @@ async def settle(store: Store, job: Job) -> JobState | None:
             state, outcome=outcome, attempt=max(state.attempt, 1), error=job.redact(state.error)
         )
         past = history.find(state.run) or _shortened(state.last_run)
-        if outcome == "cut off":  # a failure under an earlier release was final, because it had no retries
+        if outcome == "cut off":  # a failure that was stored before 0.2.0 is final
             state = job.with_retry(state, job_state.time_of_day())
         return state, history.with_run(past)
 

@@ -93,8 +93,8 @@ class JobRunner:
     def _is_stuck_elsewhere(self) -> bool:
         """Return whether the task does no better in a process that will never yield it, so that this one must not.
 
-        A process that crashes comes back with no record of that. One that runs 0.5.0, or whose function returns at
-        once, records no failure either.
+        A process that crashes comes back with no record of that. One whose function returns at once records no
+        failure either.
         """
         runs = JobHistory.of(self._store.local.get(self.job.keys.history)).runs[-STUCK_RUNS:]
         if runs and runs[-1].outcome == "cut off":

@@ -89,7 +89,7 @@ class WatchStream:
         )
 
     def must_report(self, key: str) -> bool:
-        """Return whether the watch has to deliver this key. Earlier releases also deliver unnamed internal keys."""
+        """Return whether the watch has to deliver this key. An internal key is optional unless it was requested."""
         is_named = max(self.key or "", self.prefix, self.start or "").startswith(RESERVED_PREFIX)
         return key in self and (self.internal or is_named or not key.startswith(RESERVED_PREFIX))
 

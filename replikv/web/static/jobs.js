@@ -1,5 +1,4 @@
 // The scheduled jobs with their problems and runs, and control buttons for users who may write.
-// A peer that runs an earlier release does not report `busy`, `retry_at` or `problems`.
 
 import { explained } from "./access.js";
 import { announce, arrange, byId, count, counted, duration, element, moment, readable, update, visible } from "./dom.js";
@@ -104,18 +103,16 @@ function jobRow(name) {
   };
 }
 
-const problemsOf = (job) => (job.problems ? Object.values(job.problems) : job.last?.error ? [job.last.error] : []);
+const problemsOf = (job) => Object.values(job.problems);
 
 /** Drop the CLI command from the end of a message, for a user who has the "Run now" button instead. */
 const withoutAdvice = (text, advice) => (text.endsWith(`; ${advice}`) ? text.slice(0, -`; ${advice}`.length) : text);
-
-const isBusy = (job) => job.busy ?? job.last?.outcome === "running";
 
 /** Explain why a requested run has not started. Starting a run clears `asked`, so a busy job is busy with another run. */
 function reasonsToWait(job) {
   if (!job.asked) return [];
   const reasons = [];
-  if (job.last && isBusy(job)) {
+  if (job.last && job.busy) {
     const running = `This job is still running on ${visible(job.last.node)}, since ${moment(job.last.started)}.`;
     reasons.push(`${running} The requested run is queued and will start after that run ends.`);
   }
@@ -127,13 +124,13 @@ function reasonsToWait(job) {
 
 function next(job, now) {
   if (!job.processes) return `${job.paused ? "paused; " : ""}no process runs this job`;
-  if (job.when === "forever" && isBusy(job)) return job.paused ? "pausing" : "restarts if it stops";
+  if (job.when === "forever" && job.busy) return job.paused ? "pausing" : "restarts if it stops";
   if (job.paused && !job.asked) return "paused";
-  if (job.problems?.overdue) return "overdue";
+  if (job.problems.overdue) return "overdue";
   if (job.next === null && !job.retry_at && !job.asked) return "no run is planned";
   const what = job.retry_at && !job.paused ? "retry" : "next run"; // scheduled runs wait for a pending retry
   const wait = job.asked ? 0 : (job.retry_at ?? job.next ?? now) - now;
-  return `${what} ${wait > 0 ? `in ${duration(Math.ceil(wait))}` : isBusy(job) ? "after this run" : "now"}`;
+  return `${what} ${wait > 0 ? `in ${duration(Math.ceil(wait))}` : job.busy ? "after this run" : "now"}`;
 }
 
 function last(run, now) {

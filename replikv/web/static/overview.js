@@ -16,7 +16,7 @@ export function show(found) {
   const { status } = found;
   document.title = `${found.doctor.length ? "(!) " : ""}${visible(status.node_id)} – replikv`;
   update(byId("peer"), status.node_id, (name) => `seen by ${visible(name)}`);
-  update(byId("health"), [problemsOf(found), found.notices ?? []], health);
+  update(byId("health"), [problemsOf(found), found.notices], health);
   figures(found);
   update(byId("members"), membersOf(status), members);
   update(byId("holders"), found.holders, holders);
@@ -27,7 +27,7 @@ export function show(found) {
 function problemsOf({ doctor, jobs }) {
   const ofJobs = new Map();
   for (const { name, problems } of jobs) {
-    for (const [kind, text] of Object.entries(problems ?? {})) ofJobs.set(text, { name, kind });
+    for (const [kind, text] of Object.entries(problems)) ofJobs.set(text, { name, kind });
   }
   return doctor.map((text) => ofJobs.get(text) ?? { text });
 }

@@ -1,4 +1,4 @@
-"""A WSGI application for gunicorn that runs as if it were in a pod. It works with release 9b14919, too.
+"""A WSGI application for gunicorn that runs as if it were in a pod. It works with the last release, too.
 
 POD_NAME is its host name. The file POD_DNS has a host name and an IP address on each line, and is read at each lookup;
 no other name resolves, except localhost. POD_SETTINGS is a JSON object of settings.
