@@ -93,11 +93,10 @@ def run_command(args: Sequence[str]) -> int:
     for name in CLIENT_COMMANDS:
         commands.add_parser(name)
     assert all(f"\n  {name} " in _OVERVIEW for name in commands.choices), "the overview must list every command"
-    if args and not args[0].startswith("-"):
-        if meant := suggestion(args, commands.choices):
+    if args and not args[0].startswith("-") and args[0] not in commands.choices:
+        if meant := suggestion(args[0], commands.choices):
             parser.error(f"unknown command: did you mean 'replikv {meant}'?")
-        if args[0] not in commands.choices:
-            parser.error(f"unknown command {args[0]!r}; run 'replikv --help' for a list of commands")
+        parser.error(f"unknown command {args[0]!r}; run 'replikv --help' for a list of commands")
     options = parser.parse_args(args)
     try:
         return int(options.run(options))

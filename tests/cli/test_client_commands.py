@@ -317,21 +317,9 @@ def test_unreachable_members_are_marked(capfd):
 
 
 @pytest.mark.parametrize(
-    ("words", "meant"),
-    [
-        (["kv", "get", "a"], "get"),
-        (["set", "a", "1"], "put"),
-        (["KEYS", "*"], "ls"),
-        (["snapshot", "save", "file"], "backup"),
-        (["member", "list"], "members"),
-        (["endpoint", "health"], "doctor"),
-        (["stauts"], "status"),
-        (["exprot"], "export"),
-        (["version"], "--version"),
-    ],
+    ("words", "meant"), [(["stauts"], "status"), (["exprot", "file"], "export"), (["GET", "a"], "get")]
 )
-def test_other_tools_command_names_and_typos_get_a_suggestion(words, meant, capsys):
-    """This covers etcdctl, consul and redis-cli."""
+def test_a_mistyped_command_gets_a_suggestion(words, meant, capsys):
     with pytest.raises(SystemExit) as ended:
         main(words)
     assert Exit.USAGE == ended.value.code
@@ -339,12 +327,11 @@ def test_other_tools_command_names_and_typos_get_a_suggestion(words, meant, caps
 
 
 def test_an_unknown_command_or_option_gets_a_suggestion_only_if_one_matches(capsys):
-    """Options from other tools get one."""
     with pytest.raises(SystemExit):
         main(["auth", "enable"])
     assert "unknown command 'auth'; run 'replikv --help' for a list of commands" in capsys.readouterr().err
-    assert Exit.USAGE == main(["get", "a", "-w", "json"])
-    assert "did you mean '--json'?" in capsys.readouterr().err
+    assert Exit.USAGE == main(["get", "a", "--jsno"])
+    assert "--json" in capsys.readouterr().err
     assert 0 == main(["help", "get"])
     assert "Usage: replikv get" in capsys.readouterr().out
 

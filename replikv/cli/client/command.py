@@ -11,7 +11,6 @@ from typing import Any
 import click
 
 from replikv.cli.escapes import discard_output, is_broken_pipe, printable
-from replikv.cli.suggestions import option_suggestion
 from replikv.control.client import ControlClient, NoPeerError, socket_of
 from replikv.control.host_client import HostClient
 from replikv.control.protocol import startup_path
@@ -173,9 +172,7 @@ def run(commands: dict[str, click.Command], args: Sequence[str]) -> int:
         if exc.ctx:
             print(exc.ctx.get_usage(), file=sys.stderr)
         reason = printable(exc.format_message()).removesuffix(".")
-        if isinstance(exc, click.NoSuchOption) and (meant := option_suggestion(exc.option_name)):
-            reason += f": did you mean '{meant}'?"
-        elif isinstance(exc, click.NoSuchOption) and not exc.possibilities:
+        if isinstance(exc, click.NoSuchOption) and not exc.possibilities:
             reason += ": put -- before arguments that start with a dash"
         print(f"{where}: {reason}\nTry '{where} --help'.", file=sys.stderr)
         return Exit.USAGE
