@@ -5,7 +5,7 @@ import json
 import pytest
 import trio
 
-from replikv import Cluster, ConfigurationError, Settings
+from replikv import Cluster, ConfigurationError
 from replikv.cli import main
 from replikv.cli.arguments import read_path, split_pairs, split_words
 from replikv.cli.run_config import read_config
@@ -44,7 +44,7 @@ def config(tmp_path, text, encoding="utf-8"):
 )
 def test_members_are_separated_by_commas_or_spaces(value, tmp_path):
     given = config(tmp_path, f"members = {value}")["members"]
-    assert {"a": "h:1", "b": "h:2"} == read_members(given, tmp_path / "data", Settings())
+    assert {"a": "h:1", "b": "h:2"} == read_members(given)
 
 
 @pytest.mark.parametrize(
@@ -91,28 +91,27 @@ def test_an_empty_path_or_an_unknown_users_home_is_rejected(text):
 
 
 @pytest.mark.portable
-async def test_a_cluster_with_a_space_in_a_node_id_keeps_it(tmp_path, capsys):
+def test_a_stored_node_id_with_a_space_is_kept_and_members_must_be_omitted(tmp_path, capsys):
+    """Early releases stored the space after a comma as part of the node id, which ``--members`` cannot express."""
     a, b = (f"{HOST}:{port}" for port in free_ports(2))
-    members, written = {"a": a, " b": b}, [f"a={a}, b={b}"]
-    async with Cluster("a", members=members, data_dir=tmp_path / "unused"):
-        pass
-    assert {"a": a, "b": b} == read_members(written, tmp_path / "unused", Settings())
 
-    async def run(name):
-        async with Cluster(name, members=members, data_dir=tmp_path / name) as cluster:
-            await cluster.wait_leader()
-            started.append(name)
-            if len(started) == len(members):
-                nursery.cancel_scope.cancel()
-            await trio.sleep_forever()
+    async def run(members, action):
+        async with (
+            Cluster("a", members=members, data_dir=tmp_path / "a") as first,
+            Cluster(" b", members=members, data_dir=tmp_path / "b"),
+        ):
+            await first.wait_leader()
+            return await action(first.store)
 
-    started = []
-    async with trio.open_nursery() as nursery:
-        for name in members:
-            nursery.start_soon(run, name)
-    for name in members:
-        assert members == read_members(written, tmp_path / name, Settings())
-        assert "node ids with spaces" in capsys.readouterr().err
+    trio.run(run, {"a": a, " b": b}, lambda store: store.put("key", 1))
+    for directory, node_id, reason in (
+        ("a", "a", "omit members to continue"),
+        ("b", "b", "belongs to ' b'"),
+        ("b", " b", "' b' is not among the members"),
+    ):
+        assert 1 == main(["run", "--data-dir", directory, "--node-id", node_id, "--members", f"a={a}, b={b}"])
+        assert reason in capsys.readouterr().err
+    assert 1 == trio.run(run, None, lambda store: store.increment("key", 0))
 
 
 def fails_without_the_password(arguments, capsys):
