@@ -9,6 +9,9 @@
 
 ``tests/docs/setup/<page>.py`` defines the placeholders that a page's fragments use. It may also define
 ``async def set_up(names, nursery)``, which runs before the trio fragments.
+
+``root`` is the tree that has the pages and their setup, which may be that of a release. ``around(block)`` returns a
+context manager in which that fragment runs.
 """
 
 import ast
@@ -40,6 +43,7 @@ class Block:
     line: int
     code: str
     skipped: bool
+    root: Path = ROOT
 
     def __str__(self):
         return f"{self.page}:{self.line}"
@@ -58,15 +62,15 @@ class Block:
     def compiled(self):
         """Compile the block with top-level ``await``, and with the line numbers of its page."""
         source = "\n" * self.line + self.code
-        return compile(source, str(ROOT / self.page), "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)
+        return compile(source, str(self.root / self.page), "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)
 
 
-def blocks_of(page, *headings):
+def blocks_of(page, *headings, root=ROOT):
     """Return the blocks of a page, or only those in the sections with these second-level headings."""
-    text = (ROOT / page).read_text("utf-8")
+    text = (root / page).read_text("utf-8")
     sections = [re.search(rf"\n## {heading}\n.*?(?=\n## |\Z)", text, re.DOTALL).span() for heading in headings]
     return [
-        Block(page, text[: found.start(2)].count("\n") + 1, textwrap.dedent(found[3]), skipped=bool(found[1]))
+        Block(page, text[: found.start(2)].count("\n") + 1, textwrap.dedent(found[3]), bool(found[1]), root)
         for found in re.finditer(r"^( *<!-- not run: .+ -->\n)?( *)```python\n((?s:.*?))^\2```$", text, re.MULTILINE)
         if not headings or any(start <= found.start() < stop for start, stop in sections)
     ]
@@ -83,9 +87,14 @@ def environment(directory, **variables):
     return {**own, "HOME": str(directory), **variables}
 
 
-def _namespace(page, api):
+def setup_of(page, root=ROOT):
+    """Return the path of a page's setup, which need not exist."""
+    return root / "tests/docs/setup" / f"{Path(page).stem.replace('-', '_')}.py"
+
+
+def _namespace(page, api, root):
     package = importlib.import_module(PACKAGES[api])
-    setup = ROOT / "tests/docs/setup" / f"{Path(page).stem.replace('-', '_')}.py"
+    setup = setup_of(page, root)
     defined = runpy.run_path(str(setup)) if setup.exists() else {}
     return {
         "__name__": __name__,
@@ -96,8 +105,8 @@ def _namespace(page, api):
     }
 
 
-def _fragments(page, api, directory):
-    for block in blocks_of(page):
+def _fragments(page, api, directory, root):
+    for block in blocks_of(page, root=root):
         if block.kind == api:
             yield dataclasses.replace(
                 block, code=re.sub(r'"(/backups|state)/', f'"{Path(directory).as_posix()}/', block.code)
@@ -122,31 +131,34 @@ def _real_time_for_threads(block):
         clock.rate, clock.autojump_threshold = before
 
 
-async def run_on_trio(page, directory):
-    names = _namespace(page, "trio")
+async def run_on_trio(page, directory, root=ROOT, around=contextlib.nullcontext):
+    names = _namespace(page, "trio", root)
     async with names["Cluster"]("a") as cluster, trio.open_nursery() as nursery:
         names.update(cluster=cluster, store=cluster.store)
         if set_up := names.get("set_up"):
             await set_up(names, nursery)
-        for block in _fragments(page, "trio", directory):
-            with _real_time_for_threads(block), trio.move_on_after(ENDLESS_S) as scope:
-                await _run(block, names)
-            assert not scope.cancelled_caught or "async for" in block.code, f"{block} waits forever"
+        for block in _fragments(page, "trio", directory, root):
+            with around(block):
+                with _real_time_for_threads(block), trio.move_on_after(ENDLESS_S) as scope:
+                    await _run(block, names)
+                assert not scope.cancelled_caught or "async for" in block.code, f"{block} waits forever"
         nursery.cancel_scope.cancel()
 
 
-async def run_on_asyncio(page):
-    names = _namespace(page, "asyncio")
+async def run_on_asyncio(page, root=ROOT, around=contextlib.nullcontext):
+    names = _namespace(page, "asyncio", root)
     with tempfile.TemporaryDirectory() as directory:
         async with names["Cluster"]("a") as cluster:
             names.update(cluster=cluster, store=cluster.store)
-            for block in _fragments(page, "asyncio", directory):
-                await _run(block, names)
+            for block in _fragments(page, "asyncio", directory, root):
+                with around(block):
+                    await _run(block, names)
 
 
-def run_on_threads(page):
-    names = _namespace(page, "threads")
+def run_on_threads(page, root=ROOT, around=contextlib.nullcontext):
+    names = _namespace(page, "threads", root)
     with tempfile.TemporaryDirectory() as directory, names["Cluster"]("a") as cluster:
         names.update(cluster=cluster, store=cluster.store)
-        for block in _fragments(page, "threads", directory):
-            assert eval(block.compiled(), names) is None, f"{block} uses await"
+        for block in _fragments(page, "threads", directory, root):
+            with around(block):
+                assert eval(block.compiled(), names) is None, f"{block} uses await"
