@@ -1,4 +1,4 @@
-"""Real processes of the current package and of each release since 0.2.0 share a backup location."""
+"""Real processes of the current package and of the previous release share a backup location."""
 
 import subprocess
 import sys
@@ -7,7 +7,7 @@ import pytest
 from harness.release_process import CURRENT, ReleaseProcess
 from harness.serving import separate_hosts
 from support.polling import wait_until
-from support.releases import LATEST, check_out, releases_since
+from support.releases import LATEST, check_out
 
 import replikv
 from replikv.offline.locations import list_backups, restore_to_location
@@ -21,9 +21,9 @@ def location(tmp_path):
     return tmp_path / "backups"
 
 
-@pytest.fixture(params=releases_since("1f7432b"))
-def released(request, tmp_path):
-    return check_out(request.param, tmp_path / "released")
+@pytest.fixture
+def released(tmp_path):
+    return check_out(LATEST, tmp_path / "released")
 
 
 @pytest.fixture
@@ -60,7 +60,6 @@ def newest(location):
         return ()
 
 
-@pytest.mark.slow_cases(LATEST)
 def test_each_release_restores_what_the_other_wrote(start, released, location):
     expected = {}
     for number, source in enumerate((released, CURRENT, released, CURRENT)):
@@ -73,7 +72,6 @@ def test_each_release_restores_what_the_other_wrote(start, released, location):
     assert {"key0": "value"} == initial_map(start(released))
 
 
-@pytest.mark.slow_cases(LATEST)
 def test_backups_continue_throughout_a_rolling_upgrade(start, released, location):
     hosts = separate_hosts("abc")
     processes = {node: start(released, node, **hosts[node]) for node in hosts}

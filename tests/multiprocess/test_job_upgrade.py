@@ -1,4 +1,4 @@
-"""Jobs keep their guarantees during an upgrade from the release that held one lease per job, and during a rollback."""
+"""Jobs keep their guarantees during an upgrade from the previous release, and during a rollback."""
 
 import json
 import signal
@@ -7,14 +7,12 @@ from pathlib import Path
 import pytest
 from harness.serving import CLUSTER, SERVICE, open_project, separate_hosts, stop
 from support.polling import wait_until
-from support.releases import check_out
+from support.releases import LATEST, check_out
 from support.tiers import long, slow
 
 import replikv
 
 pytestmark = pytest.mark.posix("stops servers with signals to their process groups")
-
-RELEASE = "9b14919"
 
 SCHEDULE = """
     import replikv
@@ -69,7 +67,7 @@ def project(tmp_path):
 
 @pytest.fixture
 def sources(tmp_path):
-    return {"old": check_out(RELEASE, tmp_path / "released"), "new": Path(replikv.__file__).parents[1]}
+    return {"old": check_out(LATEST, tmp_path / "released"), "new": Path(replikv.__file__).parents[1]}
 
 
 def start(project, source, **variables):
@@ -89,7 +87,6 @@ def wait_for_more_runs(project, names, count):
 @pytest.mark.parametrize(
     "steps",
     [
-        # In a mixed cluster, the oldest process owns every job: an old one in the upgrade, a new one in the rollback.
         slow("a:new b:new c:new a:old b:old c:old", id="upgrade and rollback"),
         long("c:new b:new a:new c:old b:old a:old", id="reverse order"),
         long("a:new b:old c:old a:new b:new c:old a:new c:new b:old b:new", id="old processes rejoin"),

@@ -1,4 +1,4 @@
-"""An application loses no acknowledged result when its processes fail, whichever releases they run.
+"""An application loses no acknowledged result when its processes fail, even during an upgrade and a rollback.
 
 The seed determines the faults, but not the timing of real processes, so a failure may take several replays.
 """
@@ -13,38 +13,27 @@ import pytest
 from harness.application import Application
 from harness.application_checks import check_results
 from harness.release_process import CURRENT
-from support.polling import wait_until
-from support.releases import RELEASES, check_out, releases_since
-from support.tiers import long, slow
+from support.releases import LATEST, check_out
+from support.tiers import long
 
 pytestmark = pytest.mark.posix("pauses processes with SIGSTOP")
 
 LAYOUTS = {
     "three_hosts": (["a", "b", "c"], ""),
+    "hosts_with_workers": (["a1", "a2", "b1", "b2", "c1", "c2"], ""),
     "one_host": (["a1", "a2", "a3", "a4"], ""),
     "absent_member": (["a1", "a2", "b"], "c"),
 }
-"""The processes, and the members that never connect and therefore keep the cluster on an old command version."""
+"""The processes, whose first letter is their host, and the members that never connect."""
 
 FAULTS = ("kill", "pause", "stop")
-RELEASES_WITH_VERSION_5 = ["current", *releases_since("9509c7b")]
 
-DELETES_TTL_KEYS = "9509c7b"
-"""When 0.4.0 takes over from a killed process, it deletes keys that were written with a TTL below command version 5.
-
-Its clusters therefore enable version 5 before the workload starts. Where an absent member prevents that, only the
-current package takes over from 0.4.0. The checks are the same in every case.
-"""
-
-
-def cases():
-    matrix = [(layout, "uniform", "current") for layout in LAYOUTS]
-    for release in RELEASES[-2:]:
-        matrix += [(layout, mode, release) for layout in ("three_hosts", "one_host") for mode in ("mixed", "upgrade")]
-        matrix.append(("absent_member", "crash_upgrade", release))
-    matrix += [(layout, "rollback", RELEASES[-1]) for layout in ("three_hosts", "one_host")]
-    in_ci = ("absent_member", "crash_upgrade", RELEASES[-1])
-    return [(slow if case == in_ci else long)(*case) for case in matrix]
+CASES = [
+    pytest.param("hosts_with_workers", "round_trip", marks=[pytest.mark.slow, pytest.mark.timeout(900)]),
+    *[long(layout, "uniform") for layout in ("three_hosts", "one_host", "absent_member")],
+    *[long(layout, mode) for layout in ("three_hosts", "one_host") for mode in ("mixed", "upgrade", "rollback")],
+    long("absent_member", "crash_upgrade"),
+]
 
 
 def shuffled(rng, values):
@@ -65,7 +54,7 @@ def fail_at_random(application, rng):
         inject(application, rng, fault, victims or [application.leader()])
 
 
-def replace(application, rng, source=CURRENT):
+def replace(application, rng, source):
     """Restart one process at a time from ``source``, with faults before, during and after the rollout."""
     inject(application, rng, "kill", [rng.choice(application.names)])
     names, exits = shuffled(rng, application.names), shuffled(rng, ("kill", "stop"))
@@ -77,15 +66,29 @@ def replace(application, rng, source=CURRENT):
     inject(application, rng, "kill", [rng.choice(names)])
 
 
+def round_trip(application, rng, released):
+    """Upgrade one host at a time with ``kill -9``, and roll back in the same way.
+
+    The second host replaces one worker at a time, so both releases share its directory. Then the leader is killed.
+    """
+    for source in (CURRENT, released):
+        first, second, third = map(application.on_host, shuffled(rng, application.hosts))
+        for victims in (first, *([name] for name in second)):
+            inject(application, rng, "kill", victims, source)
+        inject(application, rng, "kill", [application.leader()])
+        inject(application, rng, "kill", third, source)
+
+
 def crash_upgrade(application, rng):
-    """Kill each host and restart it with the current package, which then suffers each kind of fault."""
-    for host in shuffled(rng, sorted({name[0] for name in application.names})):
-        inject(application, rng, "kill", application.on_host(host), CURRENT)
+    """Kill each host and restart it with the current package, which then suffers each kind of fault.
+
+    While a member has never connected, a leader that runs 0.7.0 cannot accept an upgraded peer's TTL writes.
+    """
+    with application.tolerating_refused_ttls():
+        for host in shuffled(rng, application.hosts):
+            inject(application, rng, "kill", application.on_host(host), CURRENT)
     for fault in shuffled(rng, FAULTS):
         inject(application, rng, fault, [rng.choice(application.names)])
-
-
-SCENARIOS = {"uniform": fail_at_random, "mixed": fail_at_random, "upgrade": replace, "crash_upgrade": crash_upgrade}
 
 
 @pytest.fixture
@@ -104,29 +107,30 @@ def application(tmp_path, monkeypatch, layout, seed):
         yield Application(tmp_path, cleanup, *LAYOUTS[layout], seed)
 
 
-@pytest.mark.parametrize(("layout", "mode", "release"), cases())
-def test_every_acknowledged_result_survives_random_faults(tmp_path, application, seed, layout, mode, release):
-    rng, names = random.Random(f"{seed} {layout} {mode} {release}"), application.names
-    released = CURRENT if release == "current" else check_out(release, tmp_path / release)
+@pytest.mark.parametrize(("layout", "mode"), CASES)
+def test_every_acknowledged_result_survives_random_faults(tmp_path, application, seed, layout, mode):
+    rng, names = random.Random(f"{seed} {layout} {mode}"), application.names
+    released = CURRENT if mode == "uniform" else check_out(LATEST, tmp_path / "released")
     sources = dict.fromkeys(names, CURRENT if mode == "rollback" else released)
     if mode == "mixed":
-        # At least two of a host's workers stay old, so that one holds the command version back while another restarts.
         sources |= dict.fromkeys(rng.sample(names, rng.randint(1, 2)), CURRENT)
     application.spawn(sources)
     application.wait_connected()
-    if release == DELETES_TTL_KEYS and layout != "absent_member":
-        wait_until(lambda: all(application.call(name, "write", ttl_s=1) >= 5 for name in names))
     application.start_workloads(names)
 
-    if mode == "rollback":
-        replace(application, rng, released)
-    else:
-        SCENARIOS[mode](application, rng)
+    match mode:
+        case "uniform" | "mixed":
+            fail_at_random(application, rng)
+        case "upgrade":
+            replace(application, rng, CURRENT)
+        case "rollback":
+            replace(application, rng, released)
+        case "round_trip":
+            round_trip(application, rng, released)
+        case "crash_upgrade":
+            crash_upgrade(application, rng)
 
     application.drain()
     for name in names:
         check_results(application, name)
-    if layout == "absent_member" or (mode == "mixed" and release not in RELEASES_WITH_VERSION_5):
-        assert application.call(names[0], "write", ttl_s=1) < 5, "this case is meant to use the fallbacks for TTLs"
-    else:
-        wait_until(lambda: application.call(names[0], "write", ttl_s=1) >= 5)
+    assert 5 == application.call(names[0], "write", ttl_s=1)

@@ -1,4 +1,4 @@
-"""Processes of each released commit are replaced one by one, under load."""
+"""Processes of the previous release are replaced one by one, under load."""
 
 import contextlib
 import itertools
@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 from harness.release_process import CURRENT, ReleaseProcess
 from support.ports import ports_in_a_row
-from support.releases import LATEST, check_out, releases_since
+from support.releases import LATEST, check_out
 from support.tiers import long
 
 from replikv.demo.ports import free_ports
 
-RELEASES_WITHOUT_ORIGINS = ("2ebc7ca", "ff5da4e")
+pytestmark = pytest.mark.slow
 
 
 def wait_for_more(kind: str, count: int, processes: Iterable[ReleaseProcess]) -> None:
@@ -39,69 +39,10 @@ def read_keys(process: ReleaseProcess) -> set[str]:
     return set(process.request()["keys"])
 
 
-@pytest.mark.slow
-@pytest.mark.slow_cases(first=1)
-@pytest.mark.parametrize("commit", RELEASES_WITHOUT_ORIGINS)
-def test_two_clusters_from_one_manifest_are_upgraded(tmp_path: Path, commit: str) -> None:
-    """No acknowledged put is lost. Afterwards, the clusters stay separate even when an address moves from one to the
-    other.
-    """
-    released = check_out(commit, tmp_path / "released")
-    ports = iter(free_ports(6))
-    members = {name: {node: f"127.0.0.1:{next(ports)}" for node in "abc"} for name in ("production", "staging")}
-    now: dict[tuple[str, str], ReleaseProcess] = {}
-    ever: dict[str, list[ReleaseProcess]] = {name: [] for name in members}
-
-    def start(source: Path, name: str, node: str) -> None:
-        arguments = {"name": name, "node_id": node, "members": members[name], "data_dir": tmp_path / name / node}
-        now[name, node] = stack.enter_context(ReleaseProcess("upgraded.py", source, **arguments))
-        ever[name].append(now[name, node])
-
-    with contextlib.ExitStack() as stack:
-        for source, nodes in ((released, "abc"), (CURRENT, "a"), (CURRENT, "b"), (CURRENT, "c")):
-            assert not any(last_put(process)["origin"] for process in now.values())
-            places = [(name, node) for name in members for node in nodes]
-            for place in places:
-                if place in now:
-                    now[place].stop()
-                start(source, *place)
-            wait_puts(now[place] for place in places)
-        for process in now.values():
-            process.wait(lambda each: last_put(each)["origin"])
-        origins = {(name, last_put(process)["origin"]) for (name, _), process in now.items()}
-        assert 2 == len(origins) == len({origin for _, origin in origins})
-
-        for name in members:
-            now.pop((name, "b")).stop()
-        members["production"]["b"] = members["staging"]["b"]
-        start(CURRENT, "production", "b")
-        now["staging", "a"].wait(lambda each: "bootstrapped with the same arguments" in str(last_put(each)["doctor"]))
-        wait_puts(now.values())
-        for (name, _), process in now.items():
-            acknowledged = acknowledged_keys(ever[name])
-            keys = read_keys(process)
-            assert acknowledged <= keys
-            assert {name} == {key.partition("/")[0] for key in keys}
-
-
-@pytest.mark.slow
-@pytest.mark.slow_cases("2ebc7ca-a", f"{LATEST}-a")
-@pytest.mark.parametrize(
-    ("commit", "upgraded"),
-    [
-        ("2ebc7ca", "a"),
-        ("ff5da4e", "ab"),
-        long("2ebc7ca", "ab"),
-        long("ff5da4e", "a"),
-        *[(commit, "a") for commit in releases_since("9b14919")],
-        *[long(commit, "ab") for commit in releases_since("9b14919")],
-    ],
-)
-def test_a_mixed_cluster_survives_the_kill_of_each_member(tmp_path: Path, commit: str, upgraded: str) -> None:
-    """At least one victim is the leader when it is killed. Only the upgraded peers campaign as soon as the leader's
-    connections close.
-    """
-    released = check_out(commit, tmp_path / "released")
+@pytest.mark.parametrize("upgraded", ["a", long("ab")])
+def test_a_mixed_cluster_survives_the_kill_of_each_member(tmp_path: Path, upgraded: str) -> None:
+    """At least one victim is the leader when it is killed."""
+    released = check_out(LATEST, tmp_path / "released")
     members = {node: f"127.0.0.1:{port}" for node, port in zip("abc", free_ports(3), strict=True)}
     ever: list[ReleaseProcess] = []
 
@@ -122,12 +63,12 @@ def test_a_mixed_cluster_survives_the_kill_of_each_member(tmp_path: Path, commit
         assert acknowledged_keys(ever) <= read_keys(now["a"])
 
 
-@pytest.mark.slow
-@pytest.mark.slow_cases(LATEST)
-@pytest.mark.parametrize("commit", releases_since("1f7432b"))
-def test_hosts_with_workers_are_upgraded_and_rolled_back(tmp_path, commit):
-    """Workers of both releases take turns with a lock, under leaders of both releases, and lose no write."""
-    released = check_out(commit, tmp_path / "released")
+def test_hosts_with_workers_are_upgraded_and_rolled_back(tmp_path):
+    """Workers of both releases take turns with a lock, under leaders of both releases, and lose no write.
+
+    The first upgraded leader enables the latest command version, so the rollback has to cope with it.
+    """
+    released = check_out(LATEST, tmp_path / "released")
     members = {node: f"127.0.0.1:{ports_in_a_row(3)}" for node in "abc"}
     now, ever = {}, []
 
@@ -150,3 +91,4 @@ def test_hosts_with_workers_are_upgraded_and_rolled_back(tmp_path, commit):
         counted = [event["number"] for process in ever for event in process.events("counted")]
         assert len(counted) == len(set(counted))
         assert acknowledged_keys(ever) <= read_keys(running[0])
+        assert {5} == {last_put(process)["version"] for process in running}

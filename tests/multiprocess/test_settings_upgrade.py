@@ -1,4 +1,4 @@
-"""The history of settings is complete in a cluster in which some processes run a release that does not record it."""
+"""The history of settings is shared with the previous release."""
 
 import json
 from pathlib import Path
@@ -6,13 +6,11 @@ from pathlib import Path
 import pytest
 from harness.serving import CLUSTER, SETTINGS, open_project, separate_hosts
 from support.polling import wait_until
-from support.releases import check_out
+from support.releases import LATEST, check_out
 
 import replikv
 
 pytestmark = pytest.mark.posix("stops servers with signals to their process groups")
-
-RELEASE = "9b14919"
 
 NOTE_CHANGES = """
     import replikv
@@ -26,8 +24,8 @@ NOTE_CHANGES = """
 
 @pytest.mark.slow
 def test_changes_through_a_released_peer_are_recorded_and_can_be_undone(tmp_path):
-    """The current CLI writes through both peers. The released process sees nothing but the changes themselves."""
-    sources = {"a": check_out(RELEASE, tmp_path / "released"), "b": Path(replikv.__file__).parents[1]}
+    """The current CLI writes through both peers, and each of them undoes a change that the other recorded."""
+    sources = {"a": check_out(LATEST, tmp_path / "released"), "b": Path(replikv.__file__).parents[1]}
     hosts = separate_hosts("ab")
     with open_project(tmp_path) as project:
         project.write(CLUSTER, SETTINGS, NOTE_CHANGES)
@@ -47,7 +45,11 @@ def test_changes_through_a_released_peer_are_recorded_and_can_be_undone(tmp_path
         wait_for_change(2)
         project.cli("settings undo discount", **hosts["b"])
         wait_for_change(3)
+        project.cli("put settings/discount 20", **hosts["b"])
+        wait_for_change(4)
+        project.cli("settings undo discount", **hosts["a"])
+        wait_for_change(5)
         lines = project.cli("settings history discount --json", **hosts["b"]).splitlines()
-        assert [(5, "cli"), (10, None), (5, "cli")] == [(r["new"]["value"], r["via"]) for r in map(json.loads, lines)]
-        assert [5, 10, 5] == [note["discount"] for note in project.notes("changed", pid=pids["a"])]
+        assert [5, 20, 5, 10, 5] == [record["new"]["value"] for record in map(json.loads, lines)]  # newest first
+        assert [5, 10, 5, 20, 5] == [note["discount"] for note in project.notes("changed", pid=pids["a"])]
         assert "Traceback" not in project.log

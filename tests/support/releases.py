@@ -14,11 +14,7 @@ RELEASES = re.findall(r"^\w+", (ROOT / "tests/releases.txt").read_text("utf-8"),
 """The commit of every release, oldest first."""
 
 LATEST = RELEASES[-1]
-
-
-def releases_since(commit: str) -> list[str]:
-    """Return this release and all later ones."""
-    return RELEASES[RELEASES.index(commit) :]
+"""The previous release, which is the only one that can share a cluster with the working tree."""
 
 
 def check_out(commit: str, directory: Path, *also: str) -> Path:

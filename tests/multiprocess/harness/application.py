@@ -1,10 +1,10 @@
-"""Runs ``programs/application.py`` in processes of any release, and kills, pauses and stops them."""
+"""Runs ``programs/application.py`` with either release, and kills, pauses and stops them."""
 
 import contextlib
 import signal
 import sys
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -29,11 +29,13 @@ class Application:
         self, directory: Path, cleanup: contextlib.ExitStack, names: list[str], absent: str, seed: int
     ) -> None:
         self.names = names
+        self.hosts = sorted({name[0] for name in names})
         self.running: dict[str, ReleaseProcess] = {}
         self._started: list[ReleaseProcess] = []
+        self._required = IN_EVERY_PROCESS
         self._directory, self._cleanup, self._seed = directory, cleanup, seed
         self._join = not absent  # with join=True, the bootstrap waits for every member
-        hosts = sorted({name[0] for name in names} | set(absent))
+        hosts = sorted({*self.hosts, *absent})
         self._members = {host: f"{HOST}:{ports_in_a_row(len(self.on_host(host)) + 1)}" for host in hosts}
 
     def on_host(self, host: str) -> list[str]:
@@ -105,8 +107,6 @@ class Application:
             self.wait_for_progress(self.names)
         else:
             self.spawn({name: source or process.source for name, process in processes.items()})
-            if victims == self.names:
-                self.wait_connected()  # or the first workers could enable a command version that the others lack
             self.start_workloads(victims)
 
     def _survivors(self, fault: str, victims: list[str]) -> list[str]:
@@ -115,11 +115,20 @@ class Application:
         others = [name for name in self.names if name not in victims and name[0] not in stalled]
         return others if 2 * len({name[0] for name in others}) > len(self._members) else []
 
+    @contextlib.contextmanager
+    def tolerating_refused_ttls(self) -> Iterator[None]:
+        """Do not wait for TTL writes to succeed. Their results are still checked."""
+        self._required = tuple(kind for kind in IN_EVERY_PROCESS if kind != "ttl")
+        try:
+            yield
+        finally:
+            self._required = IN_EVERY_PROCESS
+
     def wait_for_progress(self, names: list[str]) -> None:
         """Wait until every kind of operation has succeeded twice more, so that it has also started anew."""
 
         def counts() -> dict[tuple[str, str], int]:
-            own = {(name, kind): len(self.running[name].events(kind)) for name in names for kind in IN_EVERY_PROCESS}
+            own = {(name, kind): len(self.running[name].events(kind)) for name in names for kind in self._required}
             return own | {("any process", kind): len(self.events(kind)) for kind in IN_ANY_PROCESS}
 
         before, deadline = counts(), time.monotonic() + TIMEOUT_S

@@ -126,7 +126,3 @@ class ReleaseProcess:
         with self.child:
             self.child.kill()
             self._reader.join()
-
-
-def files_in(directory: Path) -> dict[Path, bytes]:
-    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file() and path.name != "lock"}

@@ -1,11 +1,10 @@
-"""An application for every release since 0.3.0, which uses all of the main features at once and reports each result.
+"""An application that uses all of the main features at once and reports each result.
 
 Times in events come from the monotonic clock, which all processes on a host share.
 """
 
 import contextlib
 import dataclasses
-import inspect
 import itertools
 import json
 import logging
@@ -53,9 +52,7 @@ class Workload:
         self.ids = (f"{name}-{number}" for number in itertools.count())
         self.queue = Queue(self.store, "mails", visibility_s=lease_ttl_s, retry_after_s=0.05, max_deliveries=None)
         self.bounces = itertools.cycle((True, False))
-        self.has_conditional_ttls = "ttl_s" in inspect.signature(self.store.increment).parameters
-        conditional = ("increment", "setdefault", "compare_and_set", "replace") if self.has_conditional_ttls else ()
-        self.ttl_methods = itertools.cycle(("put", *conditional))
+        self.ttl_methods = itertools.cycle(("put", "increment", "setdefault", "compare_and_set", "replace"))
         self.stopping, self.stopped = trio.Event(), trio.Event()
 
     async def run(self):
@@ -105,8 +102,7 @@ class Workload:
 
     async def count(self):
         await self.increment("counters/permanent")
-        if self.has_conditional_ttls:
-            await self.increment("counters/expiring", ttl_s=KEY_TTL_S)
+        await self.increment("counters/expiring", ttl_s=KEY_TTL_S)
 
     async def increment(self, key, **options):
         report("incrementing", key=key)

@@ -1,4 +1,4 @@
-"""A peer for every release since 792d0ce, which answers one JSON request per line until its input is closed.
+"""A peer that answers one JSON request per line until its input is closed.
 
 Once asked to, it holds a lock and a leadership and runs a job. If it loses either lease, it exits with an error.
 """
@@ -11,7 +11,7 @@ import trio
 from reporting import tell
 
 import replikv
-from replikv import Cluster, Settings, UnavailableError, UpgradeRequiredError
+from replikv import Cluster, Settings, UnavailableError
 from replikv.recipes import Schedule
 
 SETTINGS = Settings(wal_segment_bytes=1 << 20, move_busy_leader=False)
@@ -47,12 +47,7 @@ class Requests:
         await store.barrier()
         for held in self.held:
             assert await store.txn([held.fence], [])
-        leases = {key: store.entry(key).lease for key in store.keys("data/")}
-        return {
-            "items": dict(store.items("data/")),
-            "leases": leases,
-            "version": self.cluster.status().commands_version,
-        }
+        return {"items": dict(store.items("data/")), "version": self.cluster.status().commands_version}
 
     async def answer(self, name, args, kwargs):
         try:
@@ -62,14 +57,11 @@ class Requests:
 
 
 async def main(arguments):
-    try:
-        async with Cluster(**arguments, settings=SETTINGS) as cluster, contextlib.AsyncExitStack() as stack:
-            requests = Requests(cluster, stack)
-            tell(package=replikv.__file__)
-            while line := await trio.to_thread.run_sync(sys.stdin.readline, abandon_on_cancel=True):
-                await requests.answer(**json.loads(line))
-    except UpgradeRequiredError as exc:
-        tell(upgrade_required=str(exc))
+    async with Cluster(**arguments, settings=SETTINGS) as cluster, contextlib.AsyncExitStack() as stack:
+        requests = Requests(cluster, stack)
+        tell(package=replikv.__file__)
+        while line := await trio.to_thread.run_sync(sys.stdin.readline, abandon_on_cancel=True):
+            await requests.answer(**json.loads(line))
 
 
 if __name__ == "__main__":

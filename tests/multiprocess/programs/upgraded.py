@@ -1,4 +1,4 @@
-"""A peer for every released version. It puts all the time, prints what happens, and ends when its input is closed."""
+"""A peer that writes continuously and reports each result, until its input is closed."""
 
 import contextlib
 import json
@@ -17,7 +17,7 @@ async def write(cluster: Cluster, name: str) -> None:
         key = f"{name}/{uuid.uuid4().hex}"
         with contextlib.suppress(UnavailableError, OutcomeUnknownError):
             await cluster.store.put(key, 1)
-            report("put", key=key, origin=getattr(cluster.status(), "origin", ""), doctor=cluster.doctor())
+            report("put", key=key, version=cluster.status().commands_version)
         await trio.sleep(0.02)
 
 
