@@ -17,8 +17,7 @@ def add_export(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--with-ttl",
         action="store_true",
-        help="include keys with a TTL, with the time that they have left, but not locks; replikv 0.4.0 and earlier"
-        " cannot import the result",
+        help="include keys with a TTL, with the time that they have left, but not locks",
     )
     parser.set_defaults(run=run_export)
 

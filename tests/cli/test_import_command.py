@@ -13,7 +13,7 @@ import trio
 
 from replikv import Cluster, Settings
 from replikv.cli import main
-from replikv.cli.importing.files import ReadOptions, read_file
+from replikv.cli.importing.files import ReadOptions, check_complete, read_file
 from replikv.errors import EncodingError, ReplikvError
 from replikv.machine.values import decode_value
 
@@ -47,22 +47,76 @@ def read(data: str | bytes, name: str = "-", **how: object) -> dict[str, object]
     return {key: decode_value(value) for key, value in items.items()}
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
+@pytest.mark.parametrize("option", [None, "utf-8"])
+@pytest.mark.parametrize("mark", ["", "\ufeff"])
 @pytest.mark.parametrize("end", ["\n", "\r\n"])
 @pytest.mark.parametrize("name", FILES)
-def test_encoding_byte_order_mark_and_line_endings_do_not_affect_the_result(name: str, end: str, encoding: str) -> None:
+def test_a_byte_order_mark_and_crlf_do_not_affect_the_result(name: str, end: str, mark: str, option: str) -> None:
     text, expected = FILES[name]
-    assert expected == read(text.replace("\n", end).encode(encoding), name)
+    assert expected == read(mark + text.replace("\n", end), name, encoding=option)
 
 
-def test_a_legacy_code_page_requires_the_encoding_option() -> None:
-    """Without the option, the error shows what the character would be in the most common code page."""
-    assert TREE == read(YAML.encode("cp1252"), "a.yaml", encoding="cp1252")
-    assert {"motd": "Grüße"} == read(EXPORT.encode("cp1252"), encoding="cp1252")
-    with pytest.raises(EncodingError, match=r"^line 6: invalid UTF-8.* the character is 'ü'.* --encoding cp1252"):
-        read(YAML.encode("cp1252"), "a.yaml")
+@pytest.mark.parametrize("name", ["a.json", "a.yaml", "a.toml", ".env.local"])
+def test_a_carriage_return_alone_ends_a_line(name: str) -> None:
+    text, expected = FILES[name]
+    assert expected == read(text.replace("\n", "\r"), name)
+
+
+@pytest.mark.parametrize("encoding", ["cp1252", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize("name", FILES)
+def test_other_encodings_need_the_option_unless_the_parser_decodes_them(name: str, encoding: str) -> None:
+    """The file is ASCII where it can be, because its UTF-16 is then also valid UTF-8."""
+    text, expected = FILES[name]
+    assert expected == read(text.replace("\n", "\r\n").encode(encoding), name, encoding=encoding)
+    if (name == "a.json" and encoding != "cp1252") or (name, encoding) == ("a.yaml", "utf-16"):
+        assert expected == read(text.encode(encoding), name)
+        return
+    data = text.encode(encoding) if encoding == "cp1252" else text.replace("üß", "uess").encode(encoding)
+    for option in None, "utf-8":
+        with pytest.raises(EncodingError, match=r"^line \d: .*; save the file as UTF-8, or .* --encoding"):
+            read(data, name, encoding=option)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be"])
+def test_the_format_is_detected_in_any_encoding(encoding: str) -> None:
+    """An export of an empty map is also a JSON object, whose names must not become keys."""
+    assert TREE == read(JSON.encode(encoding))
+    assert TREE == read(f"---\n{YAML}".encode(encoding), encoding=encoding)
+    header = EXPORT.splitlines()[0].encode(encoding)
+    assert {} == read(header, "a.json", encoding=encoding)
+    with contextlib.suppress(EncodingError):
+        assert {} == read(header, "a.json")
+
+
+@pytest.mark.parametrize("name", FILES)
+def test_a_decoding_error_gives_the_line_but_not_its_contents(name: str) -> None:
+    text, _ = FILES[name]
+    line = text.count("\n", 0, text.index("ü")) + 1
+    with pytest.raises(EncodingError, match=f"^line {line}: ") as caught:
+        read(text.encode("cp1252"), name)
+    assert [] == [part for part in ("Gr", "ü", "fc") if part in str(caught.value)]
+
+
+@pytest.mark.parametrize(("name", "first", "second"), [(".env", "A=1", "B=2"), ("a.yaml", "a: 1", "b: 2")])
+def test_the_byte_order_mark_of_an_appended_file_does_not_become_part_of_a_key(name, first, second) -> None:
+    with pytest.raises(EncodingError, match=r"^line 2: "):
+        read(f"\ufeff{first}\n\ufeff{second}\n", name)
+
+
+def test_an_unknown_or_contradicted_encoding_is_rejected() -> None:
     with pytest.raises(ReplikvError, match="unknown text encoding 'ansi-x'"):
         read(YAML, "a.yaml", encoding="ansi-x")
+    with pytest.raises(EncodingError, match="UTF-8 byte-order mark; omit --encoding"):
+        read("\ufeffA=1", ".env", encoding="cp1252")
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+def test_a_yaml_comment_does_not_count_as_an_empty_mapping(encoding: str) -> None:
+    """``--prune`` would delete every key. In UTF-16, this comment contains the byte of a newline."""
+    options = ReadOptions(key_bytes_max=100, value_bytes_max=100)
+    check_complete(read_file(io.BytesIO("{}".encode(encoding)), "a.yaml", options)[0], 0)
+    with pytest.raises(EncodingError, match="the file has no keys"):
+        check_complete(read_file(io.BytesIO("# 上: {}".encode(encoding)), "a.yaml", options)[0], 0)
 
 
 def test_etcdctl_and_consul_dumps_can_be_imported() -> None:
@@ -146,7 +200,7 @@ BOMB = "a0: &a0 {a: 1, b: 1}\n" + "".join(f"a{n}: &a{n} {{a: *a{n - 1}, b: *a{n 
             "a: 1\nb: 2024-13-01\n",
             "line 2: invalid YAML: month must be in 1..12(, not 13)?: put quotes around the value",
         ),
-        ("a.yaml", "a: 1\nb: \x01\n", r"line 2: invalid YAML: the character '\\x01' is not allowed"),
+        ("a.yaml", "a: 1\nb: \x01\n", "line 2: invalid YAML: .* characters are not allowed"),
         ("a.yaml", "- a\n", "line 1: expected a mapping"),
         ("a.yaml", "a: 1\n? [b]\n: 2\n", "line 2: a key must be text"),
         ("a.yaml", "a: &a\n  b: *a\n", "line 2: the data is nested too deeply"),

@@ -22,7 +22,7 @@ def replikv(locale: dict[str, str], *words: str | bytes, given: str = "", code: 
     """Run a command, and return all that it writes."""
     done = subprocess.run(
         [sys.executable, "-m", "replikv", *words],
-        env={**os.environ, "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0", "PYTHONIOENCODING": "", **locale},
+        env={**os.environ, "PYTHONUTF8": "", "PYTHONCOERCECLOCALE": "0", "PYTHONIOENCODING": "", **locale},
         input=given.encode(),
         capture_output=True,
         check=False,
@@ -33,12 +33,12 @@ def replikv(locale: dict[str, str], *words: str | bytes, given: str = "", code: 
 
 @pytest.fixture(scope="module")
 def latin(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """The variables of a locale with Latin-1."""
+    """The variables of a locale with Latin-1, which Python uses only if UTF-8 mode is off."""
     directory = tmp_path_factory.mktemp("locales")
     words = ["localedef", "-i", "de_DE", "-f", "ISO-8859-1", str(directory / "de_DE")]
     if not shutil.which("localedef") or subprocess.run(words, capture_output=True, check=False).returncode:
         pytest.skip("this machine cannot build locales")
-    return {"LOCPATH": str(directory), "LC_ALL": "de_DE"}
+    return {"LOCPATH": str(directory), "LC_ALL": "de_DE", "PYTHONUTF8": "0"}
 
 
 @pytest.fixture
@@ -50,14 +50,16 @@ def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
 
 
 @pytest.mark.slow
-def test_an_ascii_locale_is_treated_as_utf_8(store: Store, tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", ["C", "POSIX"])
+def test_an_ascii_locale_is_treated_as_utf_8(store: Store, tmp_path: Path, name: str) -> None:
     """This applies to keys, values, file names and output."""
-    replikv(ASCII, "put", TEXT, TEXT)
+    locale = {"LC_ALL": name}
+    replikv(locale, "put", TEXT, TEXT)
     assert {TEXT: TEXT} == dict(store.items())
-    assert TEXT in replikv(ASCII, "ls", "Zoë").decode()
+    assert TEXT in replikv(locale, "ls", "Zoë").decode()
     file = tmp_path / "Zoë.json"
     file.write_text(json.dumps({"name": TEXT}), "utf-8")
-    assert TEXT in replikv(ASCII, "import", "--dry-run", str(file)).decode()
+    assert TEXT in replikv(locale, "import", "--dry-run", str(file)).decode()
 
 
 @pytest.mark.slow
@@ -70,8 +72,8 @@ def test_output_escapes_characters_that_its_encoding_cannot_represent(store: Sto
 @pytest.mark.slow
 def test_a_program_under_a_lock_gets_its_arguments_and_its_locale(store: Store) -> None:
     """They are passed on byte for byte."""
-    words = ("lock", TEXT, "--", "sh", "-c", 'echo "$0 $LC_ALL $PYTHONUTF8"', b"\xeb\xc3\xab")
-    assert b"\xeb\xc3\xab C 0\n" == replikv(ASCII, *words)
+    words = ("lock", TEXT, "--", "sh", "-c", 'echo "$0 $LC_ALL"', b"\xeb\xc3\xab")
+    assert b"\xeb\xc3\xab C\n" == replikv(ASCII, *words)
 
 
 @pytest.mark.slow
@@ -91,4 +93,13 @@ def test_arguments_that_are_not_valid_text_are_rejected(store: Store) -> None:
     replikv(ASCII, "put", b"Zo\xeb", "1", code=1)
     replikv(ASCII, "put", "name", b"Zo\xeb", code=1)
     replikv(ASCII, "import", "--prefix", b"Zo\xeb/", "-", given='{"name": 1}', code=1)
+    assert {} == dict(store.items())
+
+
+@pytest.mark.slow
+def test_an_ascii_locale_without_utf_8_mode_rejects_other_characters(store: Store) -> None:
+    """They are not stored in a mangled form."""
+    locale = ASCII | {"PYTHONUTF8": "0"}
+    replikv(locale, "put", TEXT, "1", code=1)
+    replikv(locale, "put", "name", TEXT, code=1)
     assert {} == dict(store.items())

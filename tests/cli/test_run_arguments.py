@@ -52,7 +52,13 @@ def test_members_are_separated_by_commas_or_spaces(value, tmp_path):
     [('"a/, b/"', ["a/", "b/"]), ('"a/ b c/,"', ["a/", "b c/"]), ('""', [""]), ('["a, b/"]', ["a, b/"])],
 )
 def test_prefixes_are_split_unless_they_are_in_an_array(value, prefixes, tmp_path):
-    assert prefixes == config(tmp_path, f"json = {value}", "utf-16")["json"]
+    assert prefixes == config(tmp_path, f"json = {value}", "utf-8-sig")["json"]
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le"])
+def test_a_config_file_must_be_utf_8(encoding, tmp_path):
+    with pytest.raises(ConfigurationError, match=r"save it as UTF-8$"):
+        config(tmp_path, 'data-dir = "state"', encoding)
 
 
 def test_addresses_and_settings_are_split():

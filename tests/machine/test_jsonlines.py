@@ -262,14 +262,21 @@ def test_leased_keys_in_an_older_export_are_counted_and_skipped() -> None:
     assert 2 == found.leased
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("end", ["\n", "\r\n"])
-def test_utf16_utf32_byte_order_marks_and_crlf_are_accepted(encoding: str, end: str) -> None:
+def test_a_byte_order_mark_and_crlf_are_accepted(encoding: str, end: str) -> None:
     """The final line ending is optional."""
     items = {"a": "ü\u010a\u0a0a€", "b": [1, "\u2028"], "c": "\N{GRINNING FACE}"}
     text = b"".join(exported(items)).decode().replace("\n", end)
     for whole in (text, text.removesuffix(end)):
         assert items == read(list(io.BytesIO(whole.encode(encoding))))
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+def test_utf_16_and_utf_32_are_rejected_without_naming_a_command_line_option(encoding: str) -> None:
+    """The caller may be a program, through ``import_map``."""
+    with pytest.raises(EncodingError, match=r"^line 1: .*; save the file as UTF-8$"):
+        read(list(io.BytesIO(HEADER.decode().encode(encoding))))
 
 
 def test_an_unknown_encoding_is_reported_with_advice() -> None:

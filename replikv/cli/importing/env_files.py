@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from dotenv.parser import parse_stream
 
 from replikv.cli.importing.document import Document, DocumentEntry
+from replikv.cli.importing.text import check_no_mark
 from replikv.errors import EncodingError
 
 __all__ = ["read_env"]
@@ -25,6 +26,7 @@ def _entries(text: str) -> Iterator[DocumentEntry]:
             raise EncodingError(f"line {line}: expected NAME=value; check for a missing quote")
         if found.key is None:
             continue
+        check_no_mark(found.key, line)
         if found.value is None:  # the line is not quoted, because it may be the rest of a wrapped password
             raise EncodingError(f"line {line}: expected NAME=value; for an empty value, end the line with =")
         yield DocumentEntry(found.key, found.value, line)

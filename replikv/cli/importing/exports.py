@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from typing import Any
 
+from replikv.cli.importing.text import ENCODING_ADVICE
 from replikv.errors import EncodingError
 from replikv.machine.jsonlines import ExportReader
 from replikv.masking import redact, texts_of
@@ -13,6 +14,7 @@ __all__ = ["RedactingExportReader"]
 class RedactingExportReader(ExportReader):
     """An ExportReader whose errors do not quote the invalid value, which may be a password."""
 
+    _encoding_advice = ENCODING_ADVICE
     _last: dict[str, Any]
 
     def items(self) -> Iterator[tuple[str, bytes]]:

@@ -5,9 +5,10 @@ import json
 import math
 import re
 from collections.abc import Iterable, Iterator
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, override
 
 from replikv.cli.importing.document import Document, DocumentEntry, StaysWhole, at_line, flattened, unparsable
+from replikv.cli.importing.text import undecodable
 from replikv.errors import EncodingError
 
 __all__ = ["read_consul", "read_etcd", "read_json"]
@@ -21,11 +22,15 @@ Path = tuple[str | int, ...]
 """The sequence of names and indices that locates a value in a JSON document."""
 
 
-def read_json(text: str, *, stays_whole: StaysWhole, kind: str | None = None) -> Document:
+def read_json(content: bytes, *, stays_whole: StaysWhole, kind: str | None = None) -> Document:
     """Read a JSON object, or an array of objects that each have a "key" and a "value".
 
     If ``kind`` is None, the output of ``etcdctl`` and ``consul`` is detected from the contents.
     """
+    try:
+        text: str = json.loads(content, cls=_TextDecoder)
+    except UnicodeDecodeError as exc:
+        raise undecodable(exc) from None
     data = _parse(text)
     if kind == "etcd" or (kind is None and _is_etcd(data)):
         return read_etcd(text, data, explicit=kind is not None)
@@ -155,6 +160,14 @@ def _value(text: str, encoded: Any, path: Path) -> str | bytes:
 
 
 # -- parsing -----------------------------------------------------------------------------------------------------------
+
+
+class _TextDecoder(json.JSONDecoder):
+    """Makes ``json.loads`` return the text that it decoded from bytes, which is needed to report line numbers."""
+
+    @override
+    def decode(self, s: str, *_: object, **__: object) -> str:
+        return s
 
 
 class _LiteralError(ValueError):

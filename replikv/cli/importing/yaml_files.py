@@ -4,10 +4,11 @@ import re
 from collections.abc import Iterator
 from typing import Any, Final
 
-from yaml import MappingNode, MarkedYAMLError, Node, ScalarNode, SequenceNode
+from yaml import MappingNode, MappingStartEvent, MarkedYAMLError, Node, ScalarNode, SequenceNode, YAMLError, parse
 from yaml.reader import ReaderError
 
 from replikv.cli.importing.document import DEPTH_MAX, SEPARATOR, Document, DocumentEntry, StaysWhole, unparsable
+from replikv.cli.importing.text import ENCODING_ADVICE, check_no_mark
 from replikv.errors import EncodingError
 from replikv.store.typed.schema import VERSION_ENTRY
 
@@ -29,20 +30,27 @@ An unquoted password that starts with ``!``, ``*`` or ``&`` is parsed as a tag, 
 """
 
 _KEYS_MAX: Final = 10_000
-"""The base limit on the number of keys. The actual limit is this number plus the file's length in characters.
+"""The base limit on the number of keys. The actual limit is this number plus the file's size in bytes.
 
 Without a limit, YAML aliases could expand a few lines into billions of keys.
 """
 
 
-def read_yaml(text: str, *, flatten: bool, stays_whole: StaysWhole) -> Document:
+def read_yaml(data: bytes, *, flatten: bool, stays_whole: StaysWhole) -> Document:
     """Parse YAML. PyYAML converts values according to YAML 1.1, while keys are kept exactly as written."""
     return Document(
-        _entries(SafeLoader, text, flatten, stays_whole),
+        _entries(SafeLoader, data, flatten, stays_whole),
         lambda line: line,
-        literals=lambda: _entries(_LiteralLoader, text, flatten, stays_whole),
-        has_mapping=any(re.search("[{:]", line.partition("#")[0]) for line in text.splitlines()),
+        literals=lambda: _entries(_LiteralLoader, data, flatten, stays_whole),
+        has_mapping=_has_mapping(data),
     )
+
+
+def _has_mapping(data: bytes) -> bool:
+    try:
+        return any(isinstance(event, MappingStartEvent) for event in parse(data, SafeLoader))
+    except YAMLError:  # reported when the entries are read
+        return False
 
 
 class _LiteralLoader(SafeLoader):
@@ -53,10 +61,11 @@ for _tag in ("bool", "int", "float", "timestamp"):
     _LiteralLoader.add_constructor(f"tag:yaml.org,2002:{_tag}", lambda _, node: node.value)
 
 
-def _entries(kind: type[SafeLoader], text: str, flatten: bool, stays_whole: StaysWhole) -> Iterator[DocumentEntry]:
+def _entries(kind: type[SafeLoader], data: bytes, flatten: bool, stays_whole: StaysWhole) -> Iterator[DocumentEntry]:
+    text = data.decode("utf-8-sig", "replace")  # only for the hints in error messages
     line: int | None = None
     try:
-        loader = kind(text)
+        loader = kind(data)
         root = loader.get_single_node()
         if root is None:
             return
@@ -81,7 +90,7 @@ def _entries(kind: type[SafeLoader], text: str, flatten: bool, stays_whole: Stay
                 if not isinstance(value, ScalarNode):
                     _check_distinct(loader, value)
                 count += 1
-                if count > _KEYS_MAX + len(text):
+                if count > _KEYS_MAX + len(data):
                     raise EncodingError(f"line {line}: the aliases expand to more than {count - 1} keys")
                 yield DocumentEntry(SEPARATOR.join(here), loader.construct_object(value, deep=True), line)
             else:
@@ -96,8 +105,8 @@ def _entries(kind: type[SafeLoader], text: str, flatten: bool, stays_whole: Stay
             reason = "tabs are not allowed for indentation; use spaces"
         raise unparsable("YAML", text, mark.line + 1 if mark else None, reason) from None
     except ReaderError as exc:
-        line = text.count("\n", 0, text.find(chr(exc.character))) + 1
-        raise unparsable("YAML", text, line, f"the character {chr(exc.character)!r} is not allowed") from exc
+        line = data.count(b"\n", 0, exc.position) + 1
+        raise EncodingError(f"line {line}: invalid YAML: {exc.reason}; {ENCODING_ADVICE}") from None
     except RecursionError as exc:
         raise EncodingError("the data is nested too deeply") from exc
     except EncodingError:
@@ -133,6 +142,7 @@ def _check_names(root: Node) -> None:
             for name, value in node.value:
                 if not isinstance(name, ScalarNode):
                     raise EncodingError(f"line {_line(name)}: a key must be text, not a list or a mapping")
+                check_no_mark(name.value, _line(name))
                 if (name.tag, name.value) in names:
                     raise EncodingError(f"line {_line(name)}: the name {name.value!r:.100} occurs twice")
                 if name.tag != _MERGE:
