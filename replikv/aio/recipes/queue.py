@@ -35,8 +35,7 @@ class Queue(QueueBase):
     An item whose consumer raises an exception has *failed*. It is retried with exponential backoff, and later items are
     delivered in the meantime. After ``max_deliveries`` deliveries, the item is dead-lettered and a warning is logged;
     see :meth:`dead_items`. The backoff delay is a lease, so it does not depend on any consumer's clock. It can last a
-    few heartbeats longer than requested, or longer still after a leader crashes. During a rolling upgrade, consumers
-    that run a release without backoff respect existing delays, but the items that fail there are retried immediately.
+    few heartbeats longer than requested, or longer still after a leader crashes.
 
     A consumer that was paused may briefly keep working on an item that has been redelivered, but it cannot acknowledge
     that item. If another process deletes a consumer's claim, the item can be taken again immediately.

@@ -110,7 +110,7 @@ class ServiceRegistry(RecipeWrapper[recipes.ServiceRegistry]):
 
         Any process can call this, even before the server has started. When it returns, the endpoint's key is gone,
         although other replicas take a moment to learn that. Until :meth:`resume` is called or the TTL ends, no
-        registration lists the address, unless its process runs replikv 0.6.0 or earlier.
+        registration lists the address.
 
         A drain never shortens an earlier one, so a deploy script does not undo an operator's decision.
 
