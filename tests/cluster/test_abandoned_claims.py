@@ -4,7 +4,6 @@ import pytest
 import trio
 from support.clusters import id_of, running
 
-from replikv import UnavailableError
 from replikv.recipes import Barrier, Queue, ServiceRegistry
 
 DELAY_S, TTL_S = 0.01, 600.0
@@ -78,14 +77,3 @@ async def test_a_cancelled_holder_waits_for_a_slow_release(autojump_clock):
                 scope.cancel()
                 await trio.sleep_forever()
         assert [] == cluster.store.leases()
-
-
-async def test_a_put_with_a_ttl_never_reports_the_token_of_its_grant(autojump_clock, monkeypatch, nursery):
-    """With command version 1, the grant is a separate round. Its outcome says nothing about the put."""
-    monkeypatch.setattr("replikv.machine.replica.KNOWN_VERSION", 1)
-    async with running() as peers:
-        cluster, other = await slow_followers(peers)
-        nursery.start_soon(isolate_after, 1.5, peers, cluster)
-        with pytest.raises(UnavailableError):
-            await cluster.store.put("key", 1, ttl_s=TTL_S)
-        assert (None, 1) == (await other.store.get("key"), len(other.store.leases()))

@@ -11,7 +11,6 @@ from support.clusters import HEALED_S, Peers, id_of, peer_of, running
 
 from replikv import Cluster, Settings, ValueTooLargeError
 from replikv.demo.ports import HOST, free_ports
-from replikv.peer import supervisor
 from replikv.settings import KIB, MIB
 
 LARGE = Settings(value_bytes_max=6 * MIB, command_bytes_max=8 * MIB, entry_bytes_max=12 * MIB, snapshot_log_entries=20)
@@ -126,29 +125,6 @@ async def test_a_value_that_any_member_could_not_replicate_is_refused_immediatel
             await peers["a"].store.put("fits", bytes(40 * KIB))
         for cluster in peers.all:
             assert any(reason.startswith("c ") for reason in cluster.doctor())
-
-
-async def test_earlier_versions_are_assumed_to_have_default_limits(
-    autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """They neither announce their limits nor support fragmented messages."""
-    settings = Settings(
-        value_bytes_max=18 * MIB, command_bytes_max=20 * MIB, entry_bytes_max=24 * MIB, frame_bytes_max=32 * MIB
-    )
-    async with running(absent="abc") as peers:
-        await peers.start("a", settings)
-        await peers.start("b", settings)
-        with monkeypatch.context() as patch:
-            patch.setattr(supervisor, "announced", lambda _: {})
-            await peers.start("c")
-        await peers.leader()
-        await lead(peers, "a")
-        with pytest.raises(
-            ValueTooLargeError, match=r"c accepts at most 11,747,328; .* upgrade c, which runs an earlier"
-        ):
-            await peers["a"].store.put("large", bytes(17 * MIB))
-        await peers["a"].store.put("fits", bytes(11 * MIB))
-        await has(peers["c"], "fits", bytes(11 * MIB))
 
 
 @pytest.mark.portable

@@ -20,28 +20,27 @@ CREATE = {
 
 
 @contextlib.asynccontextmanager
-async def follower(version=5, **settings):
-    """Yield a follower. For command version 2, a member that has never connected blocks the upgrade."""
-    async with running(absent="" if version == 5 else "c", **settings) as peers:
-        cluster = (await peers.followers())[0]
-        yield cluster
-        assert version == cluster.status().commands_version
+async def follower(**settings):
+    async with running(**settings) as peers:
+        yield (await peers.followers())[0]
         await peers.converge()
 
 
-both_versions = pytest.mark.parametrize("version", [5, 2])
-
-
-@both_versions
 @pytest.mark.parametrize("method", CREATE)
-async def test_a_created_key_expires(autojump_clock, method, version):
-    async with follower(version) as cluster, cluster.store.watch() as changes:
+async def test_a_created_key_expires(autojump_clock, method):
+    async with follower() as cluster, cluster.store.watch() as changes:
         began = trio.current_time()
         assert 1 == await CREATE[method](cluster.store.scoped("a/"), ttl_s=2)
         assert [cluster.store.entry("a/key").lease] == cluster.store.leases()
         assert ["put", "expire"] == [(await anext(changes)).kind for _ in range(2)]
         assert 2 <= trio.current_time() - began < 2.5
         assert [] == cluster.store.leases()
+
+
+async def test_a_new_cluster_takes_a_ttl_while_a_member_has_never_connected(autojump_clock):
+    async with follower(absent="c") as cluster:
+        assert 1 == await cluster.store.increment("key", ttl_s=60)
+        assert 5 == cluster.status().commands_version
 
 
 @pytest.mark.parametrize("method", CREATE)
@@ -56,10 +55,9 @@ async def test_even_the_first_write_on_an_idle_cluster_takes_one_round(autojump_
         assert 0.04 == pytest.approx(trio.current_time() - began, abs=0.005)
 
 
-@both_versions
 @pytest.mark.parametrize("ttl_s", [None, 60])
-async def test_a_call_that_sets_no_ttl_leaves_no_lease(autojump_clock, version, ttl_s):
-    async with follower(version, keys_max=2) as cluster:
+async def test_a_call_that_sets_no_ttl_leaves_no_lease(autojump_clock, ttl_s):
+    async with follower(keys_max=2) as cluster:
         store = cluster.store
         await store.put("key", 1, ttl_s=ttl_s)
         await store.put("text", "a")
@@ -75,10 +73,9 @@ async def test_a_call_that_sets_no_ttl_leaves_no_lease(autojump_clock, version, 
         assert before == (store.entry("key").lease, store.leases())
 
 
-@both_versions
 @pytest.mark.parametrize("value", [1, math.nan])
-async def test_a_conditional_write_replaces_the_ttl(autojump_clock, version, value):
-    async with follower(version) as cluster:
+async def test_a_conditional_write_replaces_the_ttl(autojump_clock, value):
+    async with follower() as cluster:
         store = cluster.store
         await store.put("key", value, ttl_s=600)
         assert await store.compare_and_set("key", value, 2, ttl_s=30)
@@ -87,14 +84,13 @@ async def test_a_conditional_write_replaces_the_ttl(autojump_clock, version, val
         assert 20 == (await store.time_to_live(store.entry("key").lease)).ttl_s
 
 
-@both_versions
-async def test_concurrent_increments_share_one_window(autojump_clock, version):
+async def test_concurrent_increments_share_one_window(autojump_clock):
     totals = []
 
     async def hit():
         totals.append(await cluster.store.increment("hits", ttl_s=30))
 
-    async with follower(version) as cluster:
+    async with follower() as cluster:
         async with trio.open_nursery() as nursery:
             for _ in range(10):
                 nursery.start_soon(hit)

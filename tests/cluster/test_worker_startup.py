@@ -58,11 +58,8 @@ async def start_together(start, hosts, **arguments):
     return workers
 
 
-@pytest.mark.parametrize("bulk_snapshot_keys", [1, 1000])
-async def test_workers_that_start_together_read_one_snapshot_file(
-    autojump_clock, start, logs, tmp_path, bulk_snapshot_keys
-):
-    settings = Settings(bulk_snapshot_keys=bulk_snapshot_keys, snapshots_kept=10)
+async def test_workers_that_start_together_read_one_snapshot_file(autojump_clock, start, logs, tmp_path):
+    settings = Settings(snapshots_kept=10)
     first = await start("one", settings=settings)
     await first.store.update(ITEMS)
     await trio.sleep(1)
@@ -74,7 +71,6 @@ async def test_workers_that_start_together_read_one_snapshot_file(
         assert dict(worker.store.items()) == ITEMS
         assert 0 < sent_bytes(logs, node_id) < VALUE_BYTES
         assert worker.metrics().snapshot_bytes == 0
-    assert first.status().commands_version == (4 if bulk_snapshot_keys == 1 else 2)
 
 
 @pytest.mark.portable

@@ -4,6 +4,8 @@ import pytest
 import trio
 from gateways import connected
 from support.clusters import running
+from support.mixed_releases import mixed_cluster, release
+from support.releases import LATEST
 
 from replikv import Cluster
 from replikv.etcd.grpc import GrpcError, Status
@@ -70,16 +72,25 @@ async def test_a_single_peer_grants_a_negative_id(autojump_clock):
         assert -1 == (await client.call("Lease/LeaseGrant", LeaseGrantRequest(ttl=5, id=-1))).id
 
 
-async def test_the_first_negative_lease_id_raises_the_commands_version(autojump_clock):
-    """Until then, peers of earlier versions can join. The lease expires like any other."""
+@pytest.mark.slow
+async def test_a_leader_of_the_previous_release_enables_negative_ids_on_request(autojump_clock, tmp_path):
+    async with mixed_cluster(tmp_path) as hosts:
+        await hosts.start("bc", release(LATEST))
+        await hosts["b"].store.put("old", 1)
+        await hosts.start("a")
+        await hosts.elect("b")
+        async with connected(hosts["a"]) as client:
+            assert 2 == hosts["a"].status().commands_version
+            assert -1 == (await client.call("Lease/LeaseGrant", LeaseGrantRequest(ttl=5, id=-1))).id
+
+
+async def test_a_lease_with_a_negative_id_expires_like_any_other(autojump_clock):
     async with running() as peers:
         leader = await peers.leader()
         follower = next(cluster for cluster in peers.all if cluster is not leader)
         async with connected(follower) as client:
-            await client.call("Lease/LeaseGrant", LeaseGrantRequest(ttl=5, id=1))
-            assert 2 == follower.status().commands_version
             await client.call("Lease/LeaseGrant", LeaseGrantRequest(ttl=5, id=-1))
             await client.put(b"a", b"", lease=-1)
-            assert (3, -1) == (follower.status().commands_version, (await client.get(b"a")).kvs[0].lease)
+            assert -1 == (await client.get(b"a")).kvs[0].lease
             await trio.sleep(10)
             assert 0 == (await client.get(b"a")).count

@@ -21,7 +21,6 @@ from replikv.etcd.rpc import (
     HashKVRequest,
     HealthCheckRequest,
     LeaseGrantRequest,
-    LeaseLeasesRequest,
     LockRequest,
     MemberListRequest,
     PutRequest,
@@ -244,24 +243,6 @@ async def test_gateway_urls_use_no_revision_and_are_removed_when_the_gateway_sto
                 assert [f"http://{gateway.address}"] == urls_of(client.backend, "a")
         await trio.sleep(3)
         assert ([], 0, []) == (urls_of(client.backend, "a"), peers["c"].store.revision, peers["c"].store.leases())
-
-
-async def test_urls_are_stored_in_the_map_while_a_member_does_not_support_announcements(autojump_clock, monkeypatch):
-    """That member's gateway looks for them there. Their leases are hidden from clients."""
-    monkeypatch.setattr("replikv.machine.replica.KNOWN_VERSION", 2)
-    async with running() as peers, EtcdGateway(peers["a"], LOCAL) as gateway, connected(peers["a"]) as client:
-        await peers.leader()
-        await trio.sleep(3)
-        url = f"http://{gateway.address}"
-        assert {f"_replikv/gateways/read-write/ca978112ca1bbdca/{url}": url} == dict(
-            peers["b"].store.items("_replikv/")
-        )
-        assert [] == list((await client.call("Lease/LeaseLeases", LeaseLeasesRequest())).leases)
-        with pytest.raises(GrpcError, match="upgrade all members"):
-            await client.call("Lease/LeaseGrant", LeaseGrantRequest(ttl=5, id=-1))
-        await peers["a"].change_members(remove=["b", "c"])
-        await trio.sleep(3)
-        assert ([], [url]) == (list(peers["a"].store.keys("_replikv/")), urls_of(client.backend, "a"))
 
 
 async def test_an_isolated_leader_fails_calls_that_require_a_leader_at_once(autojump_clock):

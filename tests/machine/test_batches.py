@@ -30,8 +30,8 @@ def change(keyspace, random, commands):
         )
 
 
-def chunks_of(keyspace, *, batched=True):
-    return list(filter(None, keyspace_chunks(keyspace, batched=batched)))
+def chunks_of(keyspace):
+    return list(filter(None, keyspace_chunks(keyspace)))
 
 
 def restored(chunks, twin=None):
@@ -52,16 +52,15 @@ def contents(keyspace):
 
 
 @pytest.mark.fast_cases(first=1)
-@pytest.mark.parametrize("batched", [False, True])
 @pytest.mark.parametrize("seed", range(8))
-def test_a_snapshot_depends_only_on_the_state_when_it_started(seed, batched):
+def test_a_snapshot_depends_only_on_the_state_when_it_started(seed):
     """Neither later changes nor history that is still in memory affect the chunks."""
     random, keyspace = Random(seed), Keyspace()
     change(keyspace, random, 40)
     untrimmed = keyspace.pin(0)
     keyspace.compact(keyspace.revision - random.choice([0, 1, 10]))
     expected, chunks = contents(keyspace), []
-    snapshot = keyspace_chunks(keyspace, batched=batched)
+    snapshot = keyspace_chunks(keyspace)
     for chunk in snapshot:
         chunks += [chunk] if chunk else []
         change(keyspace, random, 1)
@@ -71,8 +70,7 @@ def test_a_snapshot_depends_only_on_the_state_when_it_started(seed, batched):
 
     copy = restored(chunks)
     assert contents(copy) == expected
-    assert chunks_of(copy, batched=batched) == chunks
-    assert chunks[0][0] == (2 if batched else 1)
+    assert chunks_of(copy) == chunks
 
 
 def test_a_snapshot_finishes_while_keys_are_appended_faster_than_it_scans():
@@ -83,7 +81,7 @@ def test_a_snapshot_finishes_while_keys_are_appended_faster_than_it_scans():
 
     append()
     keyspace.compact(1)
-    for steps, _ in enumerate(keyspace_chunks(keyspace, batched=True)):
+    for steps, _ in enumerate(keyspace_chunks(keyspace)):
         assert steps < 20
         append()
 
@@ -93,7 +91,7 @@ def test_a_section_is_encoded_one_chunk_at_a_time(section):
     keyspace, leases = Keyspace(), Leases()
     for _ in range(20_000):
         keyspace.put("key", b"v", leases.grant(1000))
-    chunks = keyspace_chunks(keyspace, batched=True) if section == "history" else leases.snapshot()
+    chunks = keyspace_chunks(keyspace) if section == "history" else leases.snapshot()
     tracemalloc.start()
     try:
         assert sum(1 for _ in chunks) > 20

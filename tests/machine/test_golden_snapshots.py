@@ -1,4 +1,4 @@
-"""Snapshots in every released format stay readable, and the current code still writes the same bytes.
+"""Snapshots in every released format stay readable, and the latest is still written with the same bytes.
 
 A golden file holds a snapshot's chunks in hexadecimal, one per line. Run this module as a script to create missing
 golden files. It never overwrites existing ones.
@@ -106,9 +106,16 @@ def test_a_golden_snapshot_is_readable(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", LOGS)
-def test_written_snapshots_match_the_golden_files(name: str) -> None:
+def test_a_golden_snapshot_is_rewritten_in_the_latest_format_without_loss(name: str) -> None:
+    restored, again = Replica(Lines()), Replica(Lines())
+    restored.restore(written(name))
+    again.restore(restored.snapshot())
+    assert list(made(LOGS[name]).snapshot()) == list(again.snapshot())
+
+
+def test_written_snapshots_match_the_latest_golden_file() -> None:
     """This prevents accidental changes to the format."""
-    assert written(name) == list(made(LOGS[name]).snapshot())
+    assert written("batches") == list(made(BATCHES).snapshot())
 
 
 if __name__ == "__main__":

@@ -5,7 +5,6 @@ import json
 
 import pytest
 from prometheus_client import CollectorRegistry
-from support.control_sockets import control_proxy
 
 from replikv import blocking
 from replikv.cli import main
@@ -50,13 +49,3 @@ def test_neither_the_metric_nor_an_earlier_client_counts_a_notice(cluster, tmp_p
     assert 0 == registry.get_sample_value("replikv_problems")
     with ControlClient(tmp_path / "control.sock") as peer:
         assert [] == peer.call("doctor") == peer.call("doctor", jobs=False)
-
-
-def test_the_cli_works_with_a_peer_that_lacks_notices(cluster, tmp_path, capsys):
-    def as_earlier_release(request):
-        if request["call"] == "notices":
-            request["call"] = "unknown"
-
-    with control_proxy(tmp_path / "old.sock", tmp_path / "control.sock", as_earlier_release) as path:
-        assert 0 == main(["doctor", "--data-dir", path])
-    assert ("", "") == tuple(capsys.readouterr())

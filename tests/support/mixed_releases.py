@@ -34,6 +34,8 @@ REWRITES = {
     r'("instead of threads", default=)None': r"\1trio.lowlevel.checkpoint",
     # All hosts agree on the virtual time of day.
     r'trio\.lowlevel\.RunVar\[float\]\("the time of day.*': "{this}.job_state._origin",
+    # The first two releases lack this callback of the current transport.
+    r"\nclass (Peer|Connections):\n": r"\g<0>    unreachable = staticmethod(lambda _: None)\n",
     # Election timeouts follow the test's seed.
     r"(?<=randomness or )random\.Random|(?<=Callable\[\[\], Random\] = )Random": "{this}.seeded_random",
 }

@@ -7,8 +7,6 @@ import math
 import pytest
 from support.simulated import can_write, machines, start
 
-from replikv.storage.base import Storage
-from replikv.testing.simulator.disks import CheckedStorage
 from replikv.testing.simulator.network import between
 
 
@@ -74,16 +72,3 @@ def test_the_survivor_does_not_rejoin_when_it_restarts_after_the_recovery():
 
         check_recovered(simulation, survivors)
         assert 1 == simulation.counts["quorum recoveries"]
-
-
-@pytest.mark.slow
-def test_a_storage_that_does_not_implement_reinstate_keeps_the_data(monkeypatch):
-    """A subclass written for 0.6.0 leaves its disk marked as outdated, which costs one more recovery after a
-    restart.
-    """
-    monkeypatch.setattr(CheckedStorage, "reinstate", Storage.reinstate)
-    with about_to_recover(3) as (simulation, survivors):
-        check_recovered(simulation, survivors)
-        survivors[0].cut_power()
-
-        check_recovered(simulation, survivors)

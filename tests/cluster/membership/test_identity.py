@@ -125,7 +125,9 @@ async def test_a_follower_enforces_a_binding_as_soon_as_it_is_appended(autojump_
         driver.wake()
         await trio.sleep(0.01)
         assert ("", False) == records(follower)["c"]
-        claim = Hello(cluster_id=follower.status().cluster_id, node_id="c", incarnation="c2")
+        claim = Hello(
+            cluster_id=follower.status().cluster_id, node_id="c", incarnation="c2", attributes={"version": "0.7.0"}
+        )
         assert "registered with a different data directory" in str(
             peer_of(follower).supervisor.connections.admit(claim)
         )

@@ -263,7 +263,13 @@ async def test_a_late_refusal_of_the_previous_incarnation_is_ignored(autojump_cl
         await rejoined(peers, "b")
         peer, other = peer_of(peers["b"]), peer_of(peers["c"])
         incarnation = peer.identity.incarnation
-        former = Hello(cluster_id=other.identity.cluster_id, node_id="b", incarnation="f" * 32, address="memory-b")
+        former = Hello(
+            cluster_id=other.identity.cluster_id,
+            node_id="b",
+            incarnation="f" * 32,
+            address="memory-b",
+            attributes={"version": "0.7.0"},
+        )
         reason = other.supervisor.connections.admit(former)
         assert reason is not None
         assert incarnation[:8] in reason

@@ -171,7 +171,7 @@ async def test_a_peer_that_starts_knows_the_bindings_in_its_log(incarnation: str
     storage.initialize(US, SnapshotMetadata(0, 0, membership()))
     storage.image.append([Entry(1, 1, b""), binding(2, "b1"), Entry(3, 1, b"")])
     peer = Peer(Supervisor(storage, MemoryTransport(), PeerConfig(settings=Settings(), listen="memory-a")))
-    assert refused == word(peer.supervisor.connections.admit(hello(incarnation=incarnation)))
+    assert refused == word(peer.supervisor.connections.admit(hello(incarnation=incarnation, version="0.7.0")))
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,6 @@ CONDITIONS = {
     "away": {"silent_s": 5.0},
     "lost": {"silent_s": 60.0},
     "barred": {"promotable": False},
-    "old": {"expects_vote": True},
     "pod": {"ephemeral": True},
 }
 
@@ -88,8 +87,8 @@ def membership_of(states: Sequence[MemberState]) -> Membership:
         pytest.param("x1 x2:lost y1 y2 z1", "", 5, "-x2 -y2", id="a lost vote does not count"),
         pytest.param("w1:lost w2:lost x1 y1 z1", "x2", 5, "-w1 -w2", id="a replacement would crowd a zone"),
         pytest.param("x1 x2 x3 y1 y2 z1", "z2", 5, "+z2 -x3", id="an operator's extra voter is kept"),
-        pytest.param("x1 y1 z1", "x2:old", 5, "+x2", id="an earlier release gets the vote that it waits for"),
-        pytest.param("x1 x2 x3:old y1 z1", "y2:old", 5, "+y2 -x3", id="an earlier release takes part in a swap"),
+        pytest.param("_1 x2:lagging x3:lagging x5 y1 y4:lost y6", "x7", 6, "+x7 -y4", id="first replace a lost voter"),
+        pytest.param("_1 x2:lagging x3:lagging x5 x7 y1 y6", "y4:lost", 6, "-x2 -x3", id="then spread the votes"),
     ],
 )
 def test_role_changes_spread_the_votes_over_zones(voters: str, learners: str, voters_max: int, expected: str) -> None:
@@ -151,40 +150,55 @@ def is_healthy(state: MemberState) -> bool:
     return not state.silent_s and state.caught_up and state.promotable
 
 
+def change_safely(states: list[MemberState], voters_max: int, random: Random) -> list[MemberState]:
+    """Return the members after the planned change, which must be safe."""
+    case, changes = (states, voters_max), plan(states, voters_max)
+    changed = {change.node_id for change in changes}
+    result = [dataclasses.replace(one, voter=one.voter != (one.node_id in changed)) for one in states]
+    before, after = ([one for one in each if one.voter] for each in (states, result))
+    assert changes == plan(random.sample(states, len(states)), voters_max), case
+    if not any(one.zone for one in states):
+        assert changes == plan(states, voters_max, spread=False), case
+    if not has_quorum(states):
+        assert not changes, case
+        return result
+
+    assert has_quorum(result), case
+    assert any(one.leader for one in after), case
+    assert len(after) <= max(voters_max, len(before)), case
+    assert all(is_healthy(one) for one in after if one.node_id in changed), case
+    if sum(map(is_healthy, after)) < sum(map(is_healthy, before)):
+        assert all(map(is_healthy, after)), case
+    return result
+
+
+def has_quorum(states: list[MemberState]) -> bool:
+    return 2 * sum(one.voter and not one.silent_s for one in states) > sum(one.voter for one in states)
+
+
 @pytest.mark.fast_cases(first=1)
 @pytest.mark.parametrize("seed", range(8))
-def test_random_clusters_settle_safely_in_one_change(seed: int) -> None:
+def test_random_clusters_settle_safely(seed: int) -> None:
+    """One change is enough, except that its new voters may make it safe to demote others."""
     random = Random(seed)
     for _ in range(500):
         states, voters_max = random_members(random), random.randint(1, 7)
-        case, changes = (states, voters_max), plan(states, voters_max)
-        changed = {change.node_id for change in changes}
-        settled = [dataclasses.replace(one, voter=one.voter != (one.node_id in changed)) for one in states]
-        before, after = ([one for one in each if one.voter] for each in (states, settled))
+        case, changed = (states, voters_max), change_safely(states, voters_max, random)
+        if demotions := plan(changed, voters_max):
+            assert ChangeKind.ADD_VOTER in {change.kind for change in plan(states, voters_max)}, case
+            assert {ChangeKind.ADD_LEARNER} == {change.kind for change in demotions}, case
+        settled = change_safely(changed, voters_max, random)
         assert () == plan(settled, voters_max), case
-        assert changes == plan(random.sample(states, len(states)), voters_max), case
-        if not any(one.zone for one in states):
-            assert changes == plan(states, voters_max, spread=False), case
-        if 2 * sum(not one.silent_s for one in before) <= len(before):
-            assert not changes, case
+        if not has_quorum(states):
             continue
 
-        assert 2 * sum(not one.silent_s for one in after) > len(after), case
-        assert any(one.leader for one in after), case
-        assert len(after) <= max(voters_max, len(before)), case
-        assert all(is_healthy(one) for one in after if one.node_id in changed), case
-        if sum(map(is_healthy, after)) < sum(map(is_healthy, before)):
-            assert all(map(is_healthy, after)), case
-
+        after = [one for one in settled if one.voter]
         eligible, membership = list(filter(is_healthy, settled)), membership_of(settled)
         for one in eligible:
             assert not unready_reason(one.node_id, membership, (), Settings(voters_max=voters_max)), case
-            if one.expects_vote:
-                assert one.voter or len(after) >= voters_max, case
 
         zones = {one.zone or one.node_id for one in eligible}
-        is_mixed = any(one.expects_vote for one in states)
-        if voters_max >= 3 and len(zones) >= 3 and all(map(is_healthy, after)) and not is_mixed:
+        if voters_max >= 3 and len(zones) >= 3 and all(map(is_healthy, after)):
             assert survives_any_zone(after), case
             assert not crowded_zone_finding(membership, voters_max), case
             for size in range(len(after) + 1, voters_max + 1):

@@ -48,7 +48,8 @@ def connections() -> Connections:
 @pytest.mark.parametrize(("address", "admitted"), [("127.0.0.1:7002", True), ("", True), ("no port", False)])
 async def test_a_peer_whose_address_is_invalid_is_refused(address: str, admitted: bool) -> None:
     """No member could dial it. A hello without an address is accepted."""
-    reason = connections().admit(Hello(cluster_id="cluster", node_id="b", incarnation="b1", address=address))
+    hello = Hello(cluster_id="cluster", node_id="b", incarnation="b1", address=address, attributes={"version": "0.7.0"})
+    reason = connections().admit(hello)
     assert admitted == (reason is None)
     assert admitted or "the address of 'b' cannot be dialed" in str(reason)
 

@@ -64,12 +64,10 @@ def test_a_message_is_fragmented_only_if_it_exceeds_either_sides_frame_limit() -
         assert [None] * (len(frames) - 1) + [message] == wholes
 
 
-def test_a_member_running_an_earlier_release_is_sent_no_fragments() -> None:
-    """It gets each message in a single frame, provided that the message fits the sender's limit."""
-    sender, wire = sending({"version": "0.1"})
-    assert sender.send("b", bytes(8 * MIB))
-    assert not sender.send("b", bytes(8 * MIB + 1))
-    assert [8 * MIB] == list(map(len, wire.sent))
+def test_a_member_that_has_announced_no_limit_gets_the_smallest_frames() -> None:
+    sender, wire = sending({})
+    assert sender.send("b", bytes(MIB))
+    assert 64 * 1024 == max(map(len, wire.sent))
 
 
 @pytest.mark.parametrize("nonsense", ["0", "1", "-1", "many", "9" * 30])

@@ -203,7 +203,7 @@ class _WatchedWriter(SnapshotWriter):
 
 
 def state(keys: int, value: int = 0) -> Replica:
-    """A state of 128 keys for each chunk, beside the four chunks that every snapshot has."""
+    """A state with this many keys, each written in a revision of its own."""
     replica = Replica()
     for number in range(keys):
         replica.apply(Envelope(CommandKind.MAP, 0, 0, 0, encode_put(b"%d" % number, bytes([0x41, value]))).encode())
@@ -228,7 +228,7 @@ def sender(
     storage: VolatileStorage,
     transport: Transport,
     settings: Settings | None = None,
-    frame_bytes_of: Callable[[str], int | None] = lambda _: None,
+    frame_bytes_of: Callable[[str], int] = lambda _: Settings().frame_bytes_max,
 ) -> tuple[SnapshotSender, list[tuple[str, bool]]]:
     reports: list[tuple[str, bool]] = []
     settings = settings or Settings()

@@ -17,7 +17,6 @@ from snapshot_channels import (
     metadata_at,
     sender,
     state,
-    store,
     stored,
 )
 
@@ -39,7 +38,6 @@ from replikv.peer.snapshots.channel import (
     encode_resume,
 )
 from replikv.settings import Settings
-from replikv.storage.memory import VolatileStorage
 from replikv.transport.base import Channel
 
 
@@ -177,9 +175,9 @@ async def test_transfers_share_one_rate_limit(autojump_clock: trio.abc.Clock, nu
 
 async def test_both_sides_report_the_progress_of_a_transfer(autojump_clock: trio.abc.Clock, follower: Follower) -> None:
     """Both sides have the start, the number of bytes and the time of the last progress."""
-    chunks = list(state(3000).snapshot())
+    chunks = list(state(10_000).snapshot())
     size = sum(map(len, chunks))
-    sending, _ = sender(stored(state(3000), 9), OneWay(follower), Settings(snapshot_send_bytes_per_s=size // 10))
+    sending, _ = sender(stored(state(10_000), 9), OneWay(follower), Settings(snapshot_send_bytes_per_s=size // 10))
     started = trio.current_time()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(sending.send, "b", 1, 9)
@@ -214,17 +212,6 @@ async def test_an_invalid_response_fails_the_transfer(follower: Follower, answer
     sending, reports = sender(stored(state(1), 9), Stopped(follower, answer))
     await sending.send("b", 1, 9)
     assert [("b", True)] == reports
-
-
-async def test_a_chunk_larger_than_the_frame_limit_is_not_sent(follower: Follower) -> None:
-    """The receiver would close the connection without a reason."""
-    storage = VolatileStorage()
-    store(storage, [bytes(17 * 1024 * 1024)], 9)
-    transport = OneWay(follower)
-    sending, reports = sender(storage, transport)
-    await sending.send("b", 1, 9)
-    assert [("b", True)] == reports
-    assert 0 == transport.opened[0].chunks_sent
 
 
 class Blob(StateMachine):
