@@ -405,4 +405,8 @@ async def test_the_racing_writers_test_finds_wrong_records_if_the_guard_is_remov
     autojump_clock, tmp_path, monkeypatch
 ):
     remove_guard(monkeypatch)
-    assert await race(tmp_path, 0)
+    for seed in range(30):  # not every seed has the race
+        (directory := tmp_path / str(seed)).mkdir()
+        if await race(directory, seed):
+            return
+    pytest.fail("no seed found a wrong record")
