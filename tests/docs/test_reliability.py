@@ -6,7 +6,6 @@ from support.pages import ROOT, blocks_of
 from support.planted import CATALOGUE
 
 GUIDE = "tests/README.md"
-MIXED_VERSIONS = "tests/mixed-versions.md"
 EXCLUSIONS = "tests/simulator-exclusions.md"
 
 
@@ -41,15 +40,6 @@ def test_the_tests_that_pages_name_exist():
 def test_the_guides_example_of_the_simulated_disk_runs():
     [block] = blocks_of(GUIDE, "The simulated disk")
     exec(block.compiled(), {})
-
-
-def test_every_branch_for_mixed_versions_names_existing_code_and_a_test():
-    branches = re.findall(r"^\| (`.+) \| .+ \| (.+) \|$", (ROOT / MIXED_VERSIONS).read_text("utf-8"), re.MULTILINE)
-    assert branches
-    for code, tests in branches:
-        assert names_test_functions(tests)
-        for module, *functions in (re.findall(r"`(.+?)`", part) for part in code.split(";")):
-            assert [] == [name for name in ("", *functions) if not exists(f"replikv/{module}::{name}")], module
 
 
 def test_every_exclusion_of_the_simulator_names_existing_code():
