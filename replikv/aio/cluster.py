@@ -637,7 +637,8 @@ class Cluster(ClusterBase):
 
         Two replicas that have applied the same number of commands have the same digest, unless one is corrupt. The cost
         is proportional to the size of the state, and the peer does nothing else meanwhile, so use this only in tests
-        and manual checks. With ``workers``, this describes the worker's replica, not the host's data.
+        and manual checks. With ``workers``, this describes the worker's replica, not the host's data. Compare only
+        replicas that run the same release.
         """
         return self._call_sync(self._wrapped.digest)
 

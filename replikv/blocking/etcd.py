@@ -74,8 +74,7 @@ class EtcdGateway(GatewayBase):
     - A negative lease ID has ``2**64`` added to it.
     - ``etcdctl compact 10`` is equivalent to ``store.compact(9)``, because etcd keeps the changes made in revision 10.
     - The gateway stores keys of its own. ``_replikv/first-change`` advances a new map to etcd's initial revision of 1,
-      ``_replikv/json/`` preserves the formatting of clients' JSON values, and ``_replikv/gateways/`` holds gateway URLs
-      while any member supports only command version 2.
+      and ``_replikv/json/`` preserves the formatting of clients' JSON values.
 
     Args:
         cluster: The cluster to serve. It must be running when the gateway starts.

@@ -248,7 +248,8 @@ class Runtime:
             **{
                 node_id: reason
                 for node_id, (refused_at, reason) in self._declined.items()
-                if refused_at > recent_since or not self.address_book.connected(node_id)
+                if node_id in self.admission.membership.ids
+                and (refused_at > recent_since or not self.address_book.connected(node_id))
             },
         }
 

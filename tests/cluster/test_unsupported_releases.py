@@ -87,6 +87,17 @@ async def test_an_old_minority_waits_with_its_data(autojump_clock, tmp_path, log
 
 
 @pytest.mark.slow
+async def test_doctor_forgets_an_old_member_that_is_stopped_and_then_removed(autojump_clock, tmp_path):
+    async with mixed_cluster(tmp_path) as hosts:
+        await hosts.start("ab")
+        await hosts.start("c", release(RELEASES[-2]))
+        await until(lambda: REMEDY in " ".join(hosts["a"].doctor()))
+        await hosts.stop("c")
+        await hosts["a"].remove_member("c")
+        await until(lambda: not hosts["a"].doctor())
+
+
+@pytest.mark.slow
 @unsupported
 @pytest.mark.parametrize("asked", ["a", "b"])
 async def test_an_old_peer_that_asks_to_join_waits(autojump_clock, tmp_path, logged_refusal, commit, asked):
@@ -133,3 +144,21 @@ async def test_empty_members_start_no_cluster_beside_an_old_one_with_data(autoju
         await trio.sleep(30)
         assert (None, None, 1) == (hosts["a"].status().leader, hosts["b"].status().leader, hosts["c"].store["old"])
         assert REMEDY in " ".join(hosts["a"].doctor())
+
+
+@pytest.mark.slow
+async def test_empty_members_wait_while_the_old_one_is_stopped_for_its_upgrade(autojump_clock, tmp_path):
+    old = release(RELEASES[-2])
+    async with mixed_cluster(tmp_path) as hosts:
+        await hosts.start("c", old)
+        await hosts.start("ab", old, data_dir=None)
+        await hosts["c"].store.put("old", 1)
+        for name in "ab":
+            await hosts.stop(name)  # gives up its vote
+            await hosts.start(name, data_dir=None)
+            await trio.sleep(20)
+        await hosts.stop("c")
+        await trio.sleep(30)
+        assert "starts no cluster beside c" in hosts["a"].doctor()[0]
+        await hosts.start("c")
+        await until(lambda: all("old" in hosts[name].store for name in "abc"))

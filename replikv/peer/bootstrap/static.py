@@ -19,7 +19,7 @@ is about to.
 a member with data has admitted it. After ``settings.founding_timeout_s``, reports from a majority are enough, so a
 cluster can start while a host is missing. The wait is halved if the first member has reported: clusters are usually
 scaled down from the highest name, so the first member is the most likely to have data. This rule is a heuristic.
-The wait starts again whenever a member that has data answers, but is too old to connect (``releases.py``).
+It does not apply beside a member that has data but runs an unsupported release, even if that member falls silent.
 
 With a backup location, no initial member campaigns until the first member has checked for a backup (``seeding.py``).
 """
@@ -70,8 +70,8 @@ class StaticBootstrap:
         """Why this peer cannot restore the backup yet."""
         self._timeout_s = math.inf if waits_for_all else timeout_s
         self._since = trio.current_time()
-        # When a member that has data, but runs an unsupported release, last answered. It cannot admit or refuse us.
-        self._unsupported_at = -math.inf
+        # The members whose last hello showed data and an unsupported release. They can neither admit nor refuse us.
+        self._unsupported: set[str] = set()
         self._check_complete()
 
     def record_hello(self, hello: Hello) -> bool:
@@ -80,10 +80,11 @@ class StaticBootstrap:
         It has to once it has applied the members' incarnations, because an earlier admission confirms nothing.
         """
         knew_members = self._with_data.get(hello.node_id, False)
+        self._unsupported.discard(hello.node_id)
         if EMPTY not in hello.attributes:
             self._with_data[hello.node_id] = hello.bound_index > 0
             if release_refusal(hello.node_id, hello.attributes):
-                self._unsupported_at = trio.current_time()
+                self._unsupported.add(hello.node_id)
         elif hello.node_id in self._voters:
             self._with_data.pop(hello.node_id, None)
             self.empty_members.add(hello.node_id)
@@ -109,9 +110,11 @@ class StaticBootstrap:
     @property
     def can_start(self) -> bool:
         """Whether the cluster may be bootstrapped now."""
+        if self._unsupported:
+            return False
         if self.complete.is_set():
             return self.join_checked and (self.campaigns_first or not self.waits_for_all)
-        late = trio.current_time() >= max(self._since, self._unsupported_at) + self._grace_s
+        late = trio.current_time() >= self._since + self._grace_s
         return late and 2 * len(self.empty_members) > len(self._voters)
 
     @property
@@ -153,6 +156,13 @@ class StaticBootstrap:
         waited_s = trio.current_time() - self._since
         if waited_s < REPORT_AFTER_S:
             return ""
+        if self._unsupported:
+            old = min(self._unsupported)
+            return (
+                f"{self._node_id} has no data, and starts no cluster beside {old}, which has data but runs an"
+                f" unsupported release: upgrade {old} if it has a disk, or else roll {self._node_id} back; if {old} is"
+                f" gone for good, restart {self._node_id}"
+            )
         if self.complete.is_set() and self.can_resolve:
             if self.campaigns_first or not self.waits_for_all:
                 return ""

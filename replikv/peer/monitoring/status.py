@@ -56,7 +56,7 @@ class Status:
     progress: Mapping[str, Progress]
     """The replication progress of every other member. Empty unless this peer is the leader."""
     commands_version: int
-    """The replikv command version in use, which every member supports."""
+    """The replikv command version in use."""
     machine_version: int
     """The version of the application's StateMachine that is in use, or 0 if there is no StateMachine."""
     leader_for_s: float = 0.0
