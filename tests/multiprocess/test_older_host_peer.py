@@ -132,6 +132,17 @@ def test_a_peer_before_the_last_release_is_refused_by_the_cli_and_by_a_worker(tm
     assert {"discount": 15} == peer.request(items={}, snapshot=False)["items"]
 
 
+def test_the_cli_refuses_a_worker_before_the_last_release_instead_of_skipping_it(tmp_path, start):
+    """That worker may be the only process that knows which keys are secret."""
+    host = {"node_id": "a", "address": f"127.0.0.1:{ports_in_a_row(4)}", "data_dir": tmp_path / "a", "workers": True}
+    start(**host).request(items={"settings/token": "hunter2"}, snapshot=False)
+    start(check_out(RELEASES[-2], tmp_path / "old"), **host).request(items={}, snapshot=False)
+    for words in (["get", "settings/", "--prefix"], ["put", "settings/discount", "99"], ["doctor"]):
+        result = run_cli(CURRENT, tmp_path / "a", *words)
+        output = result.stdout + result.stderr
+        assert (1, True, False) == (result.returncode, "before 0.7.0" in output, "hunter2" in output)
+
+
 def test_a_worker_without_the_state_machine_does_not_copy_the_state_during_an_outage(tmp_path):
     """Here the worker is the older one, and there is no leader to refuse it."""
     members = {node: f"127.0.0.1:{ports_in_a_row(4)}" for node in "ab"}
