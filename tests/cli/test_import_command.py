@@ -103,6 +103,20 @@ def test_the_byte_order_mark_of_an_appended_file_does_not_become_part_of_a_key(n
         read(f"\ufeff{first}\n\ufeff{second}\n", name)
 
 
+def test_a_stray_byte_order_mark_does_not_count_as_indentation() -> None:
+    with pytest.raises(EncodingError, match=r"line 2: .* stray byte-order mark"):
+        read("overrides:\n\ufeffdiscount: 5\n", "joined.yaml")
+
+
+def test_a_control_character_in_yaml_is_named() -> None:
+    with pytest.raises(EncodingError, match=r"line 2: .* delete the character '\\x1b'"):
+        read("a: 1\nb: \x1b\n", "pasted.yaml")
+
+
+def test_json_is_not_mistaken_for_an_export_by_dropping_characters() -> None:
+    assert {"key": 1, "valueé": 2} == read('{"key": 1, "valueé": 2}')
+
+
 def test_an_unknown_or_contradicted_encoding_is_rejected() -> None:
     with pytest.raises(ReplikvError, match="unknown text encoding 'ansi-x'"):
         read(YAML, "a.yaml", encoding="ansi-x")

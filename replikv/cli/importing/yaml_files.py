@@ -62,7 +62,9 @@ for _tag in ("bool", "int", "float", "timestamp"):
 
 
 def _entries(kind: type[SafeLoader], data: bytes, flatten: bool, stays_whole: StaysWhole) -> Iterator[DocumentEntry]:
-    text = data.decode("utf-8-sig", "replace")  # only for the hints in error messages
+    text = data.decode("utf-8-sig", "replace")  # only for error messages
+    for number, written in enumerate(re.split(r"\r\n?|\n", text), start=1):
+        check_no_mark(written, number)  # libyaml would count it as indentation
     line: int | None = None
     try:
         loader = kind(data)
@@ -106,7 +108,8 @@ def _entries(kind: type[SafeLoader], data: bytes, flatten: bool, stays_whole: St
         raise unparsable("YAML", text, mark.line + 1 if mark else None, reason) from None
     except ReaderError as exc:
         line = data.count(b"\n", 0, exc.position) + 1
-        raise EncodingError(f"line {line}: invalid YAML: {exc.reason}; {ENCODING_ADVICE}") from None
+        advice = f"delete the character {chr(exc.character)!r}" if 0 < exc.character < 0x80 else ENCODING_ADVICE
+        raise EncodingError(f"line {line}: invalid YAML: {exc.reason}; {advice}") from None
     except RecursionError as exc:
         raise EncodingError("the data is nested too deeply") from exc
     except EncodingError:
