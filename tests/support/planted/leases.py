@@ -3,7 +3,7 @@
 import math
 
 from replikv.machine import history
-from replikv.machine.record import Record
+from replikv.machine.record import RECORD_HEADER
 from replikv.peer.leases.server import LeaseServer
 from replikv.peer.network.protocol import LeaseRequests
 from replikv.testing.simulator.patching import Patch
@@ -50,9 +50,11 @@ def keep_leases_alive_without_asking(
 
 
 @bug()
-@replaces(history, "pack_record")
-def lose_what_is_attached_to_leases_in_a_snapshot(
-    original: Original, value: bytes | None, create: int, mod: int, version: int, lease: int
-) -> Record:
+@replaces(history, "unpack_batch")
+def lose_what_is_attached_to_leases_in_a_snapshot(original: Original, chunk: bytes) -> object:
     """Bug: keys lose their attachment to leases when a replica is restored from a snapshot."""
-    return original(value, create, mod, version, 0)
+    keys, records = original(chunk)
+    for number, record in enumerate(records):
+        created, modified, version, _, live = RECORD_HEADER.unpack_from(record)
+        records[number] = RECORD_HEADER.pack(created, modified, version, 0, live) + record[RECORD_HEADER.size :]
+    return keys, records
