@@ -103,9 +103,11 @@ def test_the_byte_order_mark_of_an_appended_file_does_not_become_part_of_a_key(n
         read(f"\ufeff{first}\n\ufeff{second}\n", name)
 
 
-def test_a_stray_byte_order_mark_does_not_count_as_indentation() -> None:
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+def test_a_stray_byte_order_mark_does_not_count_as_indentation(encoding) -> None:
     with pytest.raises(EncodingError, match=r"line 2: .* stray byte-order mark"):
-        read("overrides:\n\ufeffdiscount: 5\n", "joined.yaml")
+        read("overrides:\n\ufeffdiscount: 5\n".encode(encoding), "joined.yaml")
+    assert {"a": 1, "b": 2} == read("a: 1\n\ufeff# the second file\nb: 2\n".encode(encoding), "joined.yaml")
 
 
 def test_a_control_character_in_yaml_is_named() -> None:

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from yaml import MappingNode, MappingStartEvent, MarkedYAMLError, Node, ScalarNode, SequenceNode, YAMLError, parse
-from yaml.reader import ReaderError
+from yaml.reader import Reader, ReaderError
 
 from replikv.cli.importing.document import DEPTH_MAX, SEPARATOR, Document, DocumentEntry, StaysWhole, unparsable
 from replikv.cli.importing.text import ENCODING_ADVICE, check_no_mark
@@ -61,10 +61,20 @@ for _tag in ("bool", "int", "float", "timestamp"):
     _LiteralLoader.add_constructor(f"tag:yaml.org,2002:{_tag}", lambda _, node: node.value)
 
 
+def _text(data: bytes) -> str:
+    """Return the text as PyYAML decodes it."""
+    try:
+        text: str = Reader(data).prefix(len(data))
+    except ReaderError:  # reported when the entries are read
+        return ""
+    return text.removeprefix("\ufeff").removesuffix("\0")
+
+
 def _entries(kind: type[SafeLoader], data: bytes, flatten: bool, stays_whole: StaysWhole) -> Iterator[DocumentEntry]:
-    text = data.decode("utf-8-sig", "replace")  # only for error messages
-    for number, written in enumerate(re.split(r"\r\n?|\n", text), start=1):
-        check_no_mark(written, number)  # libyaml would count it as indentation
+    text = _text(data)
+    for number, written in enumerate(text.splitlines(), start=1):
+        if written.partition("#")[0].strip("\ufeff \t"):
+            check_no_mark(written, number)  # libyaml would count it as indentation
     line: int | None = None
     try:
         loader = kind(data)
