@@ -162,3 +162,29 @@ async def test_empty_members_wait_while_the_old_one_is_stopped_for_its_upgrade(a
         assert "starts no cluster beside c" in hosts["a"].doctor()[0]
         await hosts.start("c")
         await until(lambda: all("old" in hosts[name].store for name in "abc"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("order", ["ab", "ba"])
+@pytest.mark.parametrize("has_backup", [False, True])
+async def test_an_empty_member_that_missed_the_old_one_waits_too(autojump_clock, tmp_path, order, has_backup):
+    old, arguments = release(RELEASES[-2]), {"data_dir": None, "backup": tmp_path / "backups" if has_backup else None}
+    async with mixed_cluster(tmp_path) as hosts, trio.open_nursery() as nursery:
+        for name in "ab":
+            nursery.start_soon(functools.partial(hosts.start, name, old, **arguments))
+        await hosts.start("c", old, **arguments | {"data_dir": tmp_path / "c"})
+        await until(lambda: len(hosts.running) == 3)
+        await hosts["c"].store.put("old", 1)
+        await trio.sleep(10)
+        origin = hosts["c"].status().origin
+        for name in order:
+            await hosts.stop(name)
+            nursery.start_soon(functools.partial(hosts.start, name, **arguments))
+            await trio.sleep(15)
+            hosts.network.isolate("c")
+        await hosts.stop("c")
+        hosts.network.heal()
+        nursery.start_soon(functools.partial(hosts.start, "c", **arguments | {"data_dir": tmp_path / "c"}))
+        await trio.sleep(15)
+        assert {origin, ""} >= {cluster.status().origin for cluster in hosts.running.values()}
+        nursery.cancel_scope.cancel()

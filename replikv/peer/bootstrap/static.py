@@ -20,6 +20,7 @@ a member with data has admitted it. After ``settings.founding_timeout_s``, repor
 cluster can start while a host is missing. The wait is halved if the first member has reported: clusters are usually
 scaled down from the highest name, so the first member is the most likely to have data. This rule is a heuristic.
 It does not apply beside a member that has data but runs an unsupported release, even if that member falls silent.
+A peer that has seen such a member says so in its hello, and then does not count toward anyone's majority.
 
 With a backup location, no initial member campaigns until the first member has checked for a backup (``seeding.py``).
 """
@@ -29,13 +30,16 @@ from collections.abc import Callable
 
 import trio
 
-from replikv.peer.membership.attributes import BACKUP, EMPTY
+from replikv.peer.membership.attributes import BACKUP, CATCHING_UP, EMPTY
 from replikv.peer.releases import release_refusal
 from replikv.raft.membership import Membership
 from replikv.raft.messages import Message, RequestVote
 from replikv.transport.base import Hello
 
-__all__ = ["StaticBootstrap"]
+__all__ = ["BESIDE_UNSUPPORTED", "StaticBootstrap"]
+
+BESIDE_UNSUPPORTED = "beside-unsupported"
+"""The ``CATCHING_UP`` value of an empty peer that knows of a member with data and an unsupported release."""
 
 REPORT_AFTER_S = 3.0
 """How long ``doctor()`` waits before reporting missing members. Processes that start together need about this long."""
@@ -70,8 +74,9 @@ class StaticBootstrap:
         """Why this peer cannot restore the backup yet."""
         self._timeout_s = math.inf if waits_for_all else timeout_s
         self._since = trio.current_time()
-        # The members whose last hello showed data and an unsupported release. They can neither admit nor refuse us.
-        self._unsupported: set[str] = set()
+        self.unsupported: set[str] = set()
+        """The members that have shown data and an unsupported release, and could therefore neither admit nor refuse
+        this peer. One that is upgraded stays here, because its data would be left out until it has done either."""
         self._check_complete()
 
     def record_hello(self, hello: Hello) -> bool:
@@ -80,11 +85,14 @@ class StaticBootstrap:
         It has to once it has applied the members' incarnations, because an earlier admission confirms nothing.
         """
         knew_members = self._with_data.get(hello.node_id, False)
-        self._unsupported.discard(hello.node_id)
+        if EMPTY in hello.attributes:
+            self.unsupported.discard(hello.node_id)
         if EMPTY not in hello.attributes:
             self._with_data[hello.node_id] = hello.bound_index > 0
             if release_refusal(hello.node_id, hello.attributes):
-                self._unsupported.add(hello.node_id)
+                self.unsupported.add(hello.node_id)
+        elif hello.attributes.get(CATCHING_UP) == BESIDE_UNSUPPORTED and hello.node_id != self._node_id:
+            self.empty_members.discard(hello.node_id)
         elif hello.node_id in self._voters:
             self._with_data.pop(hello.node_id, None)
             self.empty_members.add(hello.node_id)
@@ -110,7 +118,7 @@ class StaticBootstrap:
     @property
     def can_start(self) -> bool:
         """Whether the cluster may be bootstrapped now."""
-        if self._unsupported:
+        if self.unsupported:
             return False
         if self.complete.is_set():
             return self.join_checked and (self.campaigns_first or not self.waits_for_all)
@@ -156,12 +164,12 @@ class StaticBootstrap:
         waited_s = trio.current_time() - self._since
         if waited_s < REPORT_AFTER_S:
             return ""
-        if self._unsupported:
-            old = min(self._unsupported)
+        if self.unsupported:
+            old = min(self.unsupported)
             return (
                 f"{self._node_id} has no data, and starts no cluster beside {old}, which has data but runs an"
                 f" unsupported release: upgrade {old} if it has a disk, or else roll {self._node_id} back; if {old} is"
-                f" gone for good, restart {self._node_id}"
+                " gone for good, stop all the other members, and then start them again"
             )
         if self.complete.is_set() and self.can_resolve:
             if self.campaigns_first or not self.waits_for_all:
