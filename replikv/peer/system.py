@@ -7,8 +7,6 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from replikv.machine.base import StateMachine
-from replikv.machine.replica import Replica
 from replikv.peer.driver import DriverFactories
 from replikv.raft.core import Config
 from replikv.raft.node import RawNode
@@ -32,7 +30,6 @@ class System(DriverFactories):
     filesystem: Callable[[], FileSystem] = OsFileSystem
     """Creates the file system that holds the lock files of worker slots."""
     lease_notes: Callable[[Path, str], LeaseNotes] = LeaseNotes
-    replica: Callable[[StateMachine | None], Replica] = Replica
     node: Callable[[Config, MemoryStorage, Random], RawNode] = RawNode
 
 
