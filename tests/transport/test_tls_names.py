@@ -13,7 +13,7 @@ from replikv.demo.ports import HOST
 from replikv.peer.membership.messages import JoinRequest, decode_answer, encode_request
 
 NAMES = {"REPLIKV_TLS_NAMES": "true"}
-WORKER = {"host": "db", "storage": "memory", "learner": "always"}
+WORKER = {"host": "db", "storage": "memory", "learner": "always", "version": "0.7.0"}
 
 
 @pytest.fixture

@@ -429,6 +429,8 @@ class Oracle:
         self._snapshot_invariants.applied(replica)
         self.lease_invariants.chosen |= {number: lease for lease, number in replica.map.leases.numbers.items()}
         self._record_changes(node)
+        if position - len(commands) > self._position:  # the log continues from a backup, which has its own version
+            self._command_version = replica.cluster_settings.versions.commands
         self._record_executions(commands, results, position - len(commands))
 
     def _record_executions(self, commands: Sequence[bytes], results: Sequence[bytes], position: int) -> None:
