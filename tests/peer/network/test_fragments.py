@@ -10,7 +10,7 @@ from replikv.peer.membership.admission import Admission
 from replikv.peer.network.fragments import FRAGMENT_BYTES_MAX, FragmentReceiver, FragmentSender
 from replikv.peer.network.protocol import Fragment, MalformedFrameError, decode
 from replikv.peer.network.sizes import ALWAYS_ACCEPTED_BYTES, SizeLimits, announced
-from replikv.raft.membership import Membership
+from replikv.raft.membership import MemberRecord, Membership
 from replikv.settings import KIB, MIB, Settings
 from replikv.storage.base import Identity
 from replikv.transport.base import Hello
@@ -62,6 +62,12 @@ def test_a_message_is_fragmented_only_if_it_exceeds_either_sides_frame_limit() -
         receiver = FragmentReceiver(lambda _: 8 * MIB)
         wholes = [receiver.add("a", fragment, 1) for fragment in (decode(frame, "a", "b") for frame in frames)]  # type: ignore[arg-type]
         assert [None] * (len(frames) - 1) + [message] == wholes
+
+
+def test_a_peer_that_restarts_with_larger_limits_ignores_its_own_stale_record() -> None:
+    records = {"a": MemberRecord("", "a1", 1, {"entry": str(64 * KIB)})}
+    admission = Admission(Identity("c1", "a", "a1", "", ""), Membership.of_voters({"a": ""}).with_records(records))
+    assert SETTINGS.command_bytes_max == SizeLimits(SETTINGS, admission, "a").command_bytes_max
 
 
 def test_a_member_that_has_announced_no_limit_gets_the_smallest_frames() -> None:
