@@ -144,9 +144,6 @@ class OneReplica:
     async def barrier(self) -> None:
         await trio.lowlevel.checkpoint()
 
-    async def wait_commands(self, version: int) -> None:
-        """All commands are in use from the beginning."""
-
     async def query_lease(self, lease: int, *, renew: bool) -> tuple[float, int, int]:
         raise AssertionError("nobody holds a lease here")
 

@@ -87,10 +87,6 @@ class LocalReplicator:
         proposal.answer(self._apply(self._envelope(kind, payload)))
         return proposal
 
-    async def wait_commands(self, version: int) -> None:
-        """All commands are in use from the beginning."""
-        await trio.lowlevel.checkpoint()
-
     async def barrier(self) -> None:
         self.check_open()
         self.barriers += 1
@@ -106,9 +102,6 @@ class LocalReplicator:
         await trio.sleep(self.answer_after_s)
         ttl_ms = self.leader.map.leases.table.get(lease, 0)
         return sent, ttl_ms, ttl_ms
-
-    def request_key_leases(self) -> bool:
-        return True
 
     def can_record_leases(self) -> bool:
         return True

@@ -85,13 +85,17 @@ class StaticBootstrap:
         It has to once it has applied the members' incarnations, because an earlier admission confirms nothing.
         """
         knew_members = self._with_data.get(hello.node_id, False)
-        if EMPTY in hello.attributes:
-            self.unsupported.discard(hello.node_id)
         if EMPTY not in hello.attributes:
             self._with_data[hello.node_id] = hello.bound_index > 0
             if release_refusal(hello.node_id, hello.attributes):
                 self.unsupported.add(hello.node_id)
-        elif hello.attributes.get(CATCHING_UP) == BESIDE_UNSUPPORTED and hello.node_id != self._node_id:
+        else:
+            self._record_empty(hello)
+        return self.waits_for_all and self._with_data.get(hello.node_id, False) and not knew_members
+
+    def _record_empty(self, hello: Hello) -> None:
+        self.unsupported.discard(hello.node_id)
+        if hello.attributes.get(CATCHING_UP) == BESIDE_UNSUPPORTED:
             self.empty_members.discard(hello.node_id)
         elif hello.node_id in self._voters:
             self._with_data.pop(hello.node_id, None)
@@ -100,7 +104,6 @@ class StaticBootstrap:
             if BACKUP not in hello.attributes:
                 self.without_backup.add(hello.node_id)
             self._check_complete()
-        return self.waits_for_all and self._with_data.get(hello.node_id, False) and not knew_members
 
     def accepts(self, message: Message, admitted_by: Callable[[str], bool]) -> bool:
         """Return whether this peer, which has no data yet, may handle the message."""
