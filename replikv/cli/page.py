@@ -8,6 +8,7 @@ import signal
 import socket
 from pathlib import Path
 from typing import Final
+from urllib.parse import quote
 
 from replikv.errors import AddressError, ConfigurationError
 from replikv.project.directory import default_data_dir
@@ -25,10 +26,10 @@ Serve a live dashboard for a running cluster, showing its settings, jobs, member
 dashboard runs in its own process and listens on 127.0.0.1 until Ctrl-C. It can be started before the peer, and
 reconnects if the peer restarts.
 
-By default, every user on this host can open the dashboard and read the whole map. With --private, reading requires the
-link that this command prints. With --write, anyone with that link can also change settings, keys and jobs. The token in
-the link is taken from the REPLIKV_PAGE_TOKEN environment variable, which needs at least 16 characters. If that is not
-set, a new token is generated at each start.
+Open the link that this command prints. It contains a token, without which the dashboard shows nothing, unless you pass
+--public. With --write, anyone who has the link can also change settings, keys and jobs. The token is taken from the
+REPLIKV_PAGE_TOKEN environment variable, which needs at least 16 characters. If that is not set, a new token is
+generated at each start.
 
 Changes are recorded as made by "token holder". To record each user's name, mount the dashboard behind your
 application's login instead; see docs/dashboard.md.
@@ -48,7 +49,9 @@ def add_page(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--port", type=int, default=PORT, help=f"the port, or 0 for any free port (default: {PORT})")
     parser.add_argument("--write", action="store_true", help="let users with the token change settings, keys and jobs")
-    parser.add_argument("--private", action="store_true", help="require the token for reading, too")
+    readers = parser.add_mutually_exclusive_group()
+    readers.add_argument("--private", action="store_true", help="require the token for reading (the default)")
+    readers.add_argument("--public", action="store_true", help="let every user of this host read without the token")
     parser.set_defaults(run=_serve)
 
 
@@ -65,11 +68,11 @@ def _serve(options: argparse.Namespace) -> int:
         if exc.name not in {"starlette", "uvicorn"}:
             raise
         raise ConfigurationError(f"the dashboard needs the package {exc.name}: pip install 'replikv[web]'") from exc
-    token = (os.environ.get(TOKEN_VARIABLE) or secrets.token_urlsafe()) if options.write or options.private else None
-    page = status_page(options.data_dir, token=token, private=options.private, read_only=not options.write)
+    token = (os.environ.get(TOKEN_VARIABLE) or secrets.token_urlsafe()) if options.write or not options.public else None
+    page = status_page(options.data_dir, token=token, private=not options.public, read_only=not options.write)
     with _listen(options.port) as listener:
         address = f"http://{HOST}:{listener.getsockname()[1]}/"
-        print(f"The dashboard is at {address}{f'#token={token}' if token else ''}", flush=True)
+        print(f"The dashboard is at {address}{f'#token={quote(token)}' if token else ''}", flush=True)
         # Uvicorn shuts down on these signals and then re-raises them to the previous handler.
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, lambda *_: None)

@@ -50,7 +50,8 @@ class Visitor:
     """The sender of one request, who is at least allowed to load the static files."""
 
     name: str | None
-    can_read: bool
+    read_denial: str | None
+    """The message that a read would be rejected with, or None if reads are allowed."""
     write_denial: tuple[int, str] | None
     """The status and message that a write would be rejected with, or None if writes are allowed."""
 
@@ -61,14 +62,14 @@ class Visitor:
 
     def check_read(self) -> None:
         """Raise DeniedError unless the visitor may read the cluster's data."""
-        if not self.can_read:
-            raise DeniedError(401, "This dashboard is private. Open it using the link that contains the token")
+        if self.read_denial is not None:
+            raise DeniedError(401, self.read_denial)
 
     def check_write(self) -> None:
         """Raise DeniedError unless the visitor may make changes."""
+        self.check_read()
         if self.write_denial is not None:
             raise DeniedError(*self.write_denial)
-        self.check_read()
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -77,7 +78,7 @@ class Policy:
 
     has_login: bool
     token: str | None = dataclasses.field(default=None, repr=False)
-    private: bool = False
+    private: bool = True
     read_only: bool = False
 
     def __post_init__(self) -> None:
@@ -85,9 +86,12 @@ class Policy:
             raise ConfigurationError(
                 f"the token must have at least {TOKEN_CHARACTERS_MIN} characters; use secrets.token_urlsafe()"
             )
-        if self.private and self.token is None:
-            advice = "authorize already protects reads" if self.has_login else "pass token=secrets.token_urlsafe()"
-            raise ConfigurationError(f"a private dashboard needs a token; {advice}")
+        if self.private and self.token is None and not self.has_login:
+            raise ConfigurationError(
+                "the dashboard needs a login or a token: pass authorize= to use your application's login, or token="
+                " with a secret from secrets.token_urlsafe(); to let anyone who can reach it read the map, pass"
+                " private=False"
+            )
 
     @property
     def is_writable(self) -> bool:
@@ -103,17 +107,24 @@ class Policy:
         has_token = self.token is not None and _has_token(headers, self.token)
         if self.has_login and method not in {"GET", "HEAD"} and not (has_token or is_from_page(headers)):
             raise DeniedError(403, "Changes require the header 'Replikv-Request: 1', which protects against CSRF.")
-        if not self.read_only and (may_write or has_token):
+        if not self.is_writable:
+            denial = 403, "This dashboard is read-only."
+        elif may_write or has_token:
             denial = None
         elif not self.has_login:
             denial = 401, "Changes require the token that the dashboard was started with."
-        elif self.read_only:
-            denial = 403, "This dashboard is read-only."
         elif name is None:
             denial = 403, "Changes require a user name for the history, but authorize returned True instead of a name."
         else:
             denial = 403, "You have read-only access to this dashboard."
-        return Visitor(name, can_read=has_token or not self.private, write_denial=denial)
+        may_read = has_token or self.token is None or not self.private
+        return Visitor(name, read_denial=None if may_read else _without_token(headers), write_denial=denial)
+
+
+def _without_token(headers: Headers) -> str:
+    if "replikv-token" in headers:  # 'replikv page' makes a new one at each start
+        return "This dashboard is private, and your token is not valid. Open it using the link with its current token."
+    return "This dashboard is private. Open it using the link that contains the token."
 
 
 def is_from_page(headers: Headers) -> bool:

@@ -13,7 +13,6 @@ from starlette.responses import PlainTextResponse, Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from replikv.errors import ConfigurationError
-from replikv.process.logs import get_logger
 from replikv.web.access import Access, DeniedError, Policy, is_from_page
 from replikv.web.encoding import json_response
 from replikv.web.guard import LOCAL_HOSTS, OriginGuard, with_security_headers
@@ -34,7 +33,7 @@ def status_page(
     authorize: Authorize | None = None,
     token: str | None = None,
     hosts: Collection[str] = LOCAL_HOSTS,
-    private: bool = False,
+    private: bool = True,
     read_only: bool = False,
     data_dir: str | os.PathLike[str] | None = None,
 ) -> ASGIApp:
@@ -47,8 +46,8 @@ def status_page(
 
         app.mount("/replikv", status_page(cluster, authorize=authorize, hosts=["shop.example.com"]))
 
-    Without ``authorize`` or ``private``, anyone who can reach the dashboard can read the whole map. FastAPI's
-    ``dependencies=`` do not protect it, because FastAPI does not apply them to mounts.
+    The dashboard needs ``authorize``, a ``token`` or both. FastAPI's ``dependencies=`` cannot replace them, because
+    FastAPI does not apply those to mounts.
 
     If a reverse proxy rewrites the ``Host`` header, list both the original and the rewritten name in ``hosts``. If it
     strips a path prefix, pass that to uvicorn's ``--root-path``. ``FastAPI(root_path=...)`` works too, provided that
@@ -65,17 +64,19 @@ def status_page(
             access, an :class:`Access`, or True for anonymous read-only access. To deny the request, it returns None,
             False or an empty string, returns a response such as a redirect to the login page, or raises an exception
             such as ``HTTPException``. Any other result is an error, and nothing is served.
-        token: a secret of at least 16 characters. Users who open the dashboard with ``#token=...`` at the end of the
-            URL can make changes. The token never admits a user whom ``authorize`` denies.
+        token: a secret of at least 16 characters. Only users who open the dashboard with ``#token=...`` at the end of
+            the URL can read the map, and they can also make changes. The token never admits a user whom
+            ``authorize`` denies.
         hosts: the host names, without ports, that browsers use to reach the dashboard. Requests for any other host are
             rejected. ``"*.example.com"`` matches subdomains, and ``"*"`` matches every host, which is only safe if your
             application validates the ``Host`` header itself.
-        private: whether reading also requires the token.
+        private: pass False to allow reading without the token. Unless there is an ``authorize`` callback, anyone who
+            can reach the dashboard can then read the map.
         read_only: whether to reject all changes, regardless of ``authorize`` and the token.
         data_dir: an alternative to passing a path as ``cluster``.
 
     Raises:
-        ConfigurationError: an argument is invalid, for example because the token is too short.
+        ConfigurationError: there is neither ``authorize`` nor a token, or an argument is invalid.
     """
     target = data_dir if cluster is None else cluster
     if target is None or (cluster is not None and data_dir is not None):
@@ -84,14 +85,7 @@ def status_page(
     if authorize is not None and not callable(authorize):
         raise ConfigurationError(f"authorize must be a function that takes the request, not {authorize!r:.100}")
     policy = Policy(has_login=authorize is not None, token=token, private=private, read_only=read_only)
-    guard = OriginGuard(hosts)
-    if authorize is None and not private and not guard.is_local:
-        get_logger("startup").warning(
-            "the dashboard has no login",
-            reason="anyone who can reach it can read the whole map, and FastAPI does not apply dependencies= to mounts;"
-            " pass authorize= to status_page",
-        )
-    return Dashboard(build_routes(target, is_writable=policy.is_writable), guard, policy, authorize)
+    return Dashboard(build_routes(target, is_writable=policy.is_writable), OriginGuard(hosts), policy, authorize)
 
 
 class Dashboard:

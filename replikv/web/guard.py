@@ -38,11 +38,6 @@ class OriginGuard:
     def __init__(self, hosts: Collection[str]) -> None:
         self._hosts = frozenset(host.lower() for host in ([hosts] if isinstance(hosts, str) else hosts))
 
-    @property
-    def is_local(self) -> bool:
-        """Whether only loopback names are allowed."""
-        return self._hosts.issubset(LOCAL_HOSTS)
-
     def check(self, method: str, headers: Headers) -> None:
         """Raise DeniedError if the request is for an unknown host or comes from another site."""
         host, site = headers.get("host", "").lower(), headers.get("sec-fetch-site")

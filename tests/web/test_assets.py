@@ -14,7 +14,7 @@ PACKAGE = Path(replikv.__file__).parent
 
 
 def test_every_file_is_served_and_revalidated(tmp_path):
-    with mounted(tmp_path) as client:
+    with mounted(tmp_path, private=False) as client:
         for file in (PACKAGE / "web/static").iterdir():
             response = client.get(file.name)
             assert file.read_bytes() == response.content
@@ -32,7 +32,7 @@ def test_the_files_are_served_from_a_zipapp(tmp_path):
         import replikv.web
         from starlette.testclient import TestClient
 
-        client = TestClient(replikv.web.status_page("data"), base_url="http://localhost")
+        client = TestClient(replikv.web.status_page("data", private=False), base_url="http://localhost")
         print("app.pyz" in replikv.__file__, "<h2>Changes" in client.get("/").text, client.get("/page.js").status_code)
     """
     with zipfile.ZipFile(tmp_path / "app.pyz", "w") as archive:

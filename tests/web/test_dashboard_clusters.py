@@ -52,7 +52,7 @@ def test_an_isolated_cluster_starts_on_the_first_request(api, tmp_path):
 
 def test_the_dashboard_outlasts_restarts_of_its_cluster():
     cluster = blocking.Cluster("a")
-    with mounted(cluster) as client:
+    with mounted(cluster, authorize=admin) as client:
         for _ in range(2):
             response = client.get("api/keys")
             assert (response.status_code, response.json()["peer"]) == (503, False)
@@ -61,7 +61,7 @@ def test_the_dashboard_outlasts_restarts_of_its_cluster():
 
 
 def test_data_dir_is_accepted_as_a_keyword(tmp_path):
-    with running(tmp_path), client_for(status_page(data_dir=tmp_path)) as client:
+    with running(tmp_path), client_for(status_page(data_dir=tmp_path, authorize=admin)) as client:
         assert client.get("/api/overview").json()["status"]["node_id"] == "a"
 
 
@@ -86,7 +86,7 @@ def test_a_failing_call_does_not_stop_the_peer():
 
 
 def test_the_overview_lists_notices_apart_from_problems():
-    with blocking.Cluster("a") as cluster, mounted(cluster) as client:
+    with blocking.Cluster("a") as cluster, mounted(cluster, authorize=admin) as client:
         cluster.bind("shop/", dataclasses.make_dataclass("Shop", [("verbose", bool, False)])()).verbose = True
         overview, (notice,) = client.get("api/overview").json(), cluster.doctor()
         assert ([], [notice]) == (overview["doctor"], overview["notices"])

@@ -10,7 +10,6 @@ from fastapi import FastAPI, HTTPException
 from pages import FROM_PAGE, TOKEN, client_for, mounted
 from starlette.responses import HTMLResponse, RedirectResponse
 from starlette.routing import Mount
-from structlog.testing import capture_logs
 
 import replikv.web
 from replikv import ConfigurationError
@@ -51,7 +50,8 @@ def write(client, cluster, headers):
 def test_an_anonymous_request_gets_nothing_on_any_route(cluster):
     assert {"api/overview", "api/settings/undo", "page.js"} <= set(ALL_PATHS)
     with mounted(cluster, authorize=by_cookie, token=TOKEN) as client:
-        assert client.get("api/overview", headers=as_user("admin")).status_code == 200  # fills the cache
+        admin = as_user("admin", **{"Replikv-Token": TOKEN})
+        assert client.get("api/overview", headers=admin).status_code == 200  # fills the cache
         for path in ALL_PATHS:
             for method in ("GET", "POST"):
                 response = client.request(method, path, headers={"Replikv-Token": TOKEN, **FROM_PAGE})
@@ -143,13 +143,13 @@ def test_another_site_cannot_write_with_the_users_cookie(cluster):
 
 
 def test_the_token_lets_an_admitted_user_write(cluster):
-    with mounted(cluster, authorize=by_cookie, token=TOKEN) as client:
+    with mounted(cluster, authorize=by_cookie, token=TOKEN, private=False) as client:
         assert write(client, cluster, {"Cookie": "user=viewer", "Replikv-Token": TOKEN}) == 200
         assert write(client, cluster, as_user("viewer", **{"Replikv-Token": "wrong"})) == 403
 
 
-def test_private_requires_the_token_as_well_as_the_login(cluster):
-    with mounted(cluster, authorize=by_cookie, token=TOKEN, private=True) as client:
+def test_a_token_is_required_as_well_as_the_login(cluster):
+    with mounted(cluster, authorize=by_cookie, token=TOKEN) as client:
         assert client.get("api/settings", headers=as_user("admin")).status_code == 401
         assert write(client, cluster, as_user("admin")) == 401
         assert write(client, cluster, as_user("admin", **{"Replikv-Token": TOKEN})) == 200
@@ -189,14 +189,33 @@ def test_a_proxy_may_rewrite_the_host_header(cluster):
             assert write(client, cluster, as_user("admin", Origin=origin, **{"Sec-Fetch-Site": site})) == status
 
 
-def test_a_public_host_without_a_login_is_logged(cluster):
-    with capture_logs() as logs:
+def test_a_dashboard_without_a_login_or_a_token_is_refused(cluster):
+    with pytest.raises(ConfigurationError, match=r"authorize=.*token=.*private=False"):
         status_page(cluster)
-        status_page(cluster, hosts=["shop.example"], authorize=by_cookie)
-        status_page(cluster, hosts=["shop.example"], token=TOKEN, private=True)
-        assert not logs
-        status_page(cluster, hosts=["shop.example"], token=TOKEN)
-    assert [line["event"] for line in logs] == ["the dashboard has no login"]
+
+
+@pytest.mark.parametrize("options", [{}, {"private": True}])
+def test_the_token_covers_reads(cluster, options):
+    with mounted(cluster, token=TOKEN, **options) as client:
+        assert client.get("api/overview", headers={"Replikv-Token": TOKEN}).status_code == 200  # fills the cache
+        for path in API_PATHS:
+            statuses = {client.request(method, path, headers=FROM_PAGE).status_code for method in ("GET", "POST")}
+            assert (path, statuses - {404, 405}) == (path, {401})
+        assert "token is not valid" in client.get("api/keys", headers={"Replikv-Token": "old"}).json()["message"]
+        assert write(client, cluster, {"Replikv-Token": TOKEN}) == 200
+
+
+def test_the_token_of_a_read_only_dashboard_only_reads(cluster):
+    with mounted(cluster, token=TOKEN, read_only=True) as client:
+        assert client.get("api/keys", headers={"Replikv-Token": TOKEN}).status_code == 200
+        assert write(client, cluster, {"Replikv-Token": TOKEN}) == 403
+
+
+@pytest.mark.parametrize(("token", "status"), [(None, 403), (TOKEN, 401)])
+def test_anyone_can_read_a_public_dashboard_but_not_write(cluster, token, status):
+    with mounted(cluster, token=token, private=False) as client:
+        assert client.get("api/keys").status_code == 200
+        assert write(client, cluster, FROM_PAGE) == status
 
 
 @pytest.mark.parametrize("path", ["/ops/replikv", "/ops/replikv/"])
@@ -240,7 +259,6 @@ def test_invalid_arguments_are_rejected(cluster, tmp_path):
         ((cluster,), {"data_dir": tmp_path}, "either a cluster or a data_dir"),
         ((cluster.store,), {}, "needs a Cluster or the path"),
         ((cluster,), {"authorize": True}, "must be a function"),
-        ((cluster,), {"authorize": by_cookie, "private": True}, "authorize already protects reads"),
     ]:
         with pytest.raises(ConfigurationError, match=message):
             status_page(*arguments, **options)

@@ -8,11 +8,9 @@ from browser import CHROMIUM, Browser
 from pages import TOKEN, ask, served
 from pydantic import BaseModel, Field, SecretStr
 
-from replikv import ConfigurationError
 from replikv.blocking.recipes import Lock, Schedule
 from replikv.cli import main
 from replikv.jobs.state import JobKeys
-from replikv.web import status_page
 
 
 class Shop(BaseModel):
@@ -56,17 +54,16 @@ def test_the_cli_shows_and_controls_jobs(runs, directory, capfd):
 
 
 @pytest.mark.slow
-def test_a_private_dashboard_needs_its_token_for_reading(runs, directory):
+@pytest.mark.parametrize("options", [[], pytest.param(["--private"], marks=pytest.mark.long)])
+def test_the_dashboard_needs_its_token_for_reading(runs, directory, options):
     """Without --write, the token does not allow changes."""
-    with served(directory, "--private") as address:
+    with served(directory, *options) as address:
         assert address.endswith(f"#token={TOKEN}")
         for path in ("/api/overview", "/api/keys", "/api/key?key=a", "/api/runs?name=rates"):
             tokens = [{"Replikv_Token": TOKEN}, {"Authorization": f"Bearer {TOKEN}"}, {"Replikv_Token": "x"}, {}]
             assert [200, 200, 401, 401] == [ask(address, "GET", path, **token)[0] for token in tokens]
         for path in ("/api/put", "/api/delete", "/api/job"):
-            assert 401 == ask(address, "POST", path, "{}", Replikv_Token=TOKEN)[0]
-    with pytest.raises(ConfigurationError, match="needs a token"):
-        status_page(directory, private=True)
+            assert 403 == ask(address, "POST", path, "{}", Replikv_Token=TOKEN)[0]
 
 
 def press(browser, words):
@@ -84,9 +81,10 @@ def test_jobs_settings_and_locks_work_in_a_browser(cluster, runs, directory, tmp
     cluster.store.update({"s/password": "hunter2", "s/discount": 5})
     with Lock(cluster.store, "report"):
         pass
-    with served(directory, "--private", "--write") as address, Browser(tmp_path) as browser:
+    with served(directory, "--write") as address, Browser(tmp_path) as browser:
         browser.show(address.partition("#")[0], 1400)
         browser.until("document.body.innerText.includes('This dashboard is private')")
+        assert "no access" == browser.run("document.querySelector('#live').textContent")
         browser.run(f"location.hash = '#token={TOKEN}'")
         browser.until("document.querySelector('#jobs').innerText.includes('<b id=injected> no rates')")
         browser.run("document.querySelector('#internal').click()")

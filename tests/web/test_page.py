@@ -139,7 +139,7 @@ def test_the_dashboard_puts_and_deletes_keys(browser, cluster, address):
 @pytest.mark.slow
 def test_the_dashboard_reports_an_absent_peer_and_reconnects(browser, tmp_path):
     """The dashboard may start before the peer, and shows it as soon as it is running."""
-    with served(tmp_path / "a") as address:
+    with served(tmp_path / "a", "--public") as address:
         assert "#" not in address
         browser.show(address, 1400)
         browser.until("document.querySelector('#health').innerText.includes('no peer is listening')")
@@ -152,7 +152,7 @@ def test_the_dashboard_reports_an_absent_peer_and_reconnects(browser, tmp_path):
             assert "(!)" not in browser.run("document.title")
             # Without --write, no token is right.
             assert browser.run("document.querySelector('#new').hidden")
-            assert ask(address, "POST", "/api/delete", '{"key": "a"}', Authorization=f"Bearer {TOKEN}")[0] == 401
+            assert ask(address, "POST", "/api/delete", '{"key": "a"}', Authorization=f"Bearer {TOKEN}")[0] == 403
             assert cluster.store["a"] == 1
         browser.until("document.querySelector('#health').innerText.includes('no peer is listening')")
     browser.until("document.querySelector('#health').innerText.includes('Restart it with')")

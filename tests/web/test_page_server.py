@@ -34,7 +34,7 @@ def test_cross_site_requests_are_rejected(address):
         (403, {"Sec_Fetch_Site": "cross-site", "Sec_Fetch_Mode": "no-cors"}),
         (403, {"Sec_Fetch_Site": "same-site", "Sec_Fetch_Mode": "cors"}),
     ]:
-        assert (status, headers) == (ask(address, "GET", "/api/overview", **headers)[0], headers)
+        assert (status, headers) == (ask(address, "GET", "/api/overview", Replikv_Token=TOKEN, **headers)[0], headers)
     assert ask(address, "GET", "/", Sec_Fetch_Site="cross-site", Sec_Fetch_Mode="navigate")[0] == 200  # a link
 
 
@@ -87,7 +87,7 @@ async def test_the_dashboard_can_be_mounted_in_an_application(tmp_path):
     async def send(message):
         sent.append(message)
 
-    application = Starlette(routes=[Mount("/admin", status_page(tmp_path, hosts=["admin.example.com"]))])
+    application = Starlette(routes=[Mount("/admin", status_page(tmp_path, hosts=["admin.example.com"], private=False))])
     for path, status in [("/admin/", 200), ("/admin/page.js", 200), ("/admin/api/overview", 503), ("/admin/no", 404)]:
         scope = {"type": "http", "method": "GET", "path": path, "root_path": "", "query_string": b""}
         await application(scope | {"headers": [(b"host", b"admin.example.com")]}, receive, send)

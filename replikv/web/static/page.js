@@ -73,7 +73,7 @@ function missing(error) {
   const age = seen === null ? "" : `, last updated ${duration((Date.now() - seen) / 1000)} ago`;
   document.body.classList.add("away");
   document.title = "(!) replikv";
-  byId("live").textContent = `${login ? "signed out" : "reconnecting"}${age}`;
+  byId("live").textContent = `${login ? "signed out" : error.denied ? "no access" : "reconnecting"}${age}`;
   if (login) update(byId("user"), null, () => null);
   const link = login && element("a", { href: location.pathname, target: "_blank" }, "Open a new tab");
   update(byId("health"), explained(error), (reason) => element("p", { class: "bad" }, reason, " ", link));
