@@ -112,7 +112,7 @@ def test_the_cli_and_the_dashboard_reach_the_service(project):
 
         [control_socket] = project.directory.glob(".replikv/*/control.sock")
         assert (LINUX and project.system is None) == control_socket.is_socket()
-        dashboard = TestClient(status_page(control_socket.parent), base_url=f"http://{HOST}")
+        dashboard = TestClient(status_page(control_socket.parent, private=False), base_url=f"http://{HOST}")
         assert dashboard.get("/api/overview").is_success
 
         project.output(UNDO)

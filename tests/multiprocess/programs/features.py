@@ -99,7 +99,7 @@ def use_dashboard(cluster: Cluster, _options: dict[str, Any]) -> Iterator[Check]
             assert not status["members"]["b"]["reachable"]
             wait_until(lambda: overview()["doctor"], 60)
 
-    client = TestClient(status_page(cluster), base_url="http://localhost", client=("127.0.0.1", 1))
+    client = TestClient(status_page(cluster, private=False), base_url="http://localhost", client=("127.0.0.1", 1))
     yield check
 
 
