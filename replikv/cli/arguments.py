@@ -6,11 +6,11 @@ through the shell's expansions. Errors never repeat a password.
 
 import contextlib
 import re
-import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
+from replikv.cli.escapes import echo
 from replikv.errors import ConfigurationError, ReplikvError, cli_message
 from replikv.masking import without_passwords
 from replikv.project.directory import holds_data, parse_path
@@ -57,10 +57,10 @@ def read_path(option: str, text: str) -> Path:
     """
     literal = Path(text)
     if text.startswith(("~", "'", '"')) and holds_data(literal):
-        print(
+        echo(
             f"replikv: {option} uses {literal.absolute()}, because a path literally named {text!r} exists; write"
             f" {'./' + text!r} to keep it there, or move it",
-            file=sys.stderr,
+            err=True,
         )
         return literal
     if not text:

@@ -1,9 +1,11 @@
 """The ``replikv export`` command, which writes the map as JSON Lines."""
 
 import argparse
+import json
 import sys
 from pathlib import Path
 
+from replikv.cli.escapes import echo, write_data
 from replikv.cli.restore import leased_keys_note
 from replikv.offline.restore import export_map
 
@@ -25,11 +27,15 @@ def add_export(parser: argparse.ArgumentParser) -> None:
 def run_export(options: argparse.Namespace) -> int:
     """Run the export and return the exit code. Raise ReplikvError on failure."""
     lines = export_map(options.source, with_ttl=options.with_ttl)
+    is_terminal = sys.stdout.isatty()
     for line in lines:
-        sys.stdout.buffer.write(line.encode())
-    sys.stdout.buffer.flush()
+        if is_terminal:  # with JSON's own escapes, so that an export through 'ssh -t' or 'docker exec -t' stays valid
+            echo("".join(each if each.isprintable() else json.dumps(each)[1:-1] for each in line.removesuffix("\n")))
+        else:
+            write_data(line.encode())
+    sys.stdout.flush()
     if lines.leased_keys_left_out:
         note = leased_keys_note(lines.leased_keys_left_out, with_ttl=options.with_ttl)
         advice = "" if options.with_ttl else "; add --with-ttl to export the keys with a TTL"
-        print(f"replikv export: {note}{advice}", file=sys.stderr)
+        echo(f"replikv export: {note}{advice}", err=True)
     return 0

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import quote
 
+from replikv.cli.escapes import echo
 from replikv.errors import AddressError, ConfigurationError
 from replikv.project.directory import default_data_dir
 
@@ -72,7 +73,7 @@ def _serve(options: argparse.Namespace) -> int:
     page = status_page(options.data_dir, token=token, private=not options.public, read_only=not options.write)
     with _listen(options.port) as listener:
         address = f"http://{HOST}:{listener.getsockname()[1]}/"
-        print(f"The dashboard is at {address}{f'#token={quote(token)}' if token else ''}", flush=True)
+        echo(f"The dashboard is at {address}{f'#token={quote(token)}' if token else ''}", flush=True)
         # Uvicorn shuts down on these signals and then re-raises them to the previous handler.
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, lambda *_: None)

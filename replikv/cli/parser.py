@@ -2,10 +2,10 @@
 
 import argparse
 import functools
-import sys
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NoReturn, override
 
+from replikv.cli.escapes import echo, printable
 from replikv.cli.export import add_export
 from replikv.cli.importing.command import add_import
 from replikv.cli.page import add_page
@@ -67,9 +67,15 @@ recover from a disaster:
 """Replaces argparse's own list of commands, which cannot be grouped."""
 
 
+class _Parser(argparse.ArgumentParser):
+    @override
+    def error(self, message: str) -> NoReturn:
+        super().error(printable(message))  # it may quote an argument
+
+
 def run_command(args: Sequence[str]) -> int:
     """Run the command named by the first argument and return its exit code, or report an unknown command."""
-    parser = argparse.ArgumentParser(
+    parser = _Parser(
         prog="replikv",
         usage="%(prog)s [-h] [--version] COMMAND ...",
         description=_OVERVIEW,
@@ -81,7 +87,7 @@ def run_command(args: Sequence[str]) -> int:
         prog=parser.prog, dest="command", required=True, metavar="COMMAND", help=argparse.SUPPRESS
     )
     demo = commands.add_parser("demo", description="Start three peers that replicate a map, and kill one of them.")
-    demo.set_defaults(run=lambda _: run_demo())
+    demo.set_defaults(run=lambda _: run_demo(echo))
     add_command = functools.partial(commands.add_parser, formatter_class=argparse.RawDescriptionHelpFormatter)
     add_run(add_command("run"))
     add_page(add_command("page"))
@@ -102,5 +108,5 @@ def run_command(args: Sequence[str]) -> int:
         return int(options.run(options))
     except ReplikvError as exc:
         reason = exc.strerror if isinstance(exc, AddressError) else cli_message(exc)  # without "[Errno 98]"
-        print(f"replikv {options.command}: {reason}", file=sys.stderr)
+        echo(f"replikv {options.command}: {reason}", err=True)
         return 1

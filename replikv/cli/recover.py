@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from replikv.cli.arguments import split_members
+from replikv.cli.escapes import echo, echo_lines
 from replikv.errors import ConfigurationError
 from replikv.offline.recover import Recovered, Recovery, Survivor
 from replikv.raft.membership import Membership
@@ -50,16 +51,16 @@ def run_recover(options: argparse.Namespace) -> int:
     The exit code is 0 on success, 1 if the user declined, and 2 if there is no terminal to ask for confirmation.
     """
     with Recovery(options.directory, parse_members(options.members)) as recovery:
-        print(_format_plan(recovery.survivor, recovery.members))
+        echo_lines(_format_plan(recovery.survivor, recovery.members))
         if not options.yes:
             if not sys.stdin.isatty():
                 reason = "nothing was changed: there is no terminal to confirm on, and --yes was not given"
-                print(f"replikv recover: {reason}", file=sys.stderr)
+                echo(f"replikv recover: {reason}", err=True)
                 return 2
             if not _confirmed():
-                print("Nothing was changed.")
+                echo("Nothing was changed.")
                 return 1
-        print(_report(recovery.carry_out()))
+        echo_lines(_report(recovery.carry_out()))
     return 0
 
 
@@ -84,9 +85,10 @@ def parse_members(args: Iterable[str]) -> dict[str, str | None]:
 
 def _confirmed() -> bool:
     try:
-        return input("Type yes to continue: ").strip().lower() == "yes"
+        echo("Type yes to continue: ", end="", flush=True)
+        return input().strip().lower() == "yes"
     except EOFError, KeyboardInterrupt:
-        print()
+        echo()
         return False
 
 

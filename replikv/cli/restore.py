@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from replikv.cli.escapes import echo, echo_lines
 from replikv.cli.recover import bullet_list, parse_members, start_steps
 from replikv.cluster.config import check_node_id
 from replikv.errors import ConfigurationError
@@ -72,7 +73,7 @@ def run_restore(options: argparse.Namespace) -> int:
     if options.backup is None:
         raise ConfigurationError("name a backup file, or pass --location to list the backups in a location")
     if options.check:
-        print(_format_backup(options.backup, check_backup(options.backup)))
+        echo_lines(_format_backup(options.backup, check_backup(options.backup)))
         return 0
     if options.data_dir is None or options.node_id is None:
         raise ConfigurationError("--data-dir and --node-id are required; to only check the backup, add --check")
@@ -85,7 +86,7 @@ def run_restore(options: argparse.Namespace) -> int:
         listen=checked_address(options.listen, listening=True) or None,
         cluster_name=options.cluster_name or "",
     )
-    print(report("RESTORED", restored))
+    echo_lines(report("RESTORED", restored))
     return 0
 
 
@@ -94,12 +95,13 @@ def _run_in_location(options: argparse.Namespace) -> int:
         raise ConfigurationError("--location writes no data directory, so it combines only with --cluster-name")
     if options.cancel:
         cancel_restore(options.location, cluster_name=options.cluster_name)
-        print("The restore is cancelled. The peers keep their current data, and resume backups without a restart.")
+        echo("The restore is cancelled. The peers keep their current data, and resume backups without a restart.")
         return 0
     if options.backup is None:
         if not (names := list_backups(options.location, cluster_name=options.cluster_name)):
             raise ConfigurationError("there are no backups: check --location and --cluster-name")
-        print(*names, sep="\n")
+        for name in names:
+            echo(name)
         return 0
     backup = restore_to_location(options.backup, options.location, cluster_name=options.cluster_name)
     steps = [
@@ -108,7 +110,7 @@ def _run_in_location(options: argparse.Namespace) -> int:
         "To keep the current data and resume backups instead, run this command with --cancel in place of the backup.",
         "To undo this after the restart, restore the previous backup and restart again. Nothing was deleted.",
     ]
-    print(f"""\
+    echo_lines(f"""\
 READY TO RESTORE
     map         {backup.keys} keys as of {backup.created.isoformat(timespec="seconds")}
 

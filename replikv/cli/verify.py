@@ -1,10 +1,10 @@
 """The ``replikv verify`` command, which checks a data directory and explains any corruption."""
 
 import argparse
-import sys
 from pathlib import Path
 from typing import Final
 
+from replikv.cli.escapes import echo, echo_lines
 from replikv.cli.recover import bullet_list
 from replikv.errors import CorruptionError, ReplikvError
 from replikv.storage.verification import SegmentReport, SnapshotReport, Verification, verify
@@ -61,9 +61,9 @@ def run_verify(options: argparse.Namespace) -> int:
     try:
         result = verify(options.directory)
     except ReplikvError as exc:
-        print(f"replikv verify: {exc}", file=sys.stderr)
+        echo(f"replikv verify: {exc}", err=True)
         return 2
-    print(_format_report(result))
+    echo_lines(_format_report(result))
     return 1 if result.damage else 0
 
 

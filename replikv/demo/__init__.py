@@ -16,7 +16,7 @@ from typing import Final
 
 import trio
 
-from replikv.demo.narrator import Narrator
+from replikv.demo.narrator import Echo, Narrator
 from replikv.demo.processes import DemoError
 from replikv.demo.story import Story
 
@@ -26,19 +26,19 @@ TIME_MAX_S: Final = 60.0
 """The demo normally takes about 6 s. This timeout allows for a host that is ten times slower."""
 
 
-def run_demo() -> int:
+def run_demo(echo: Echo) -> int:
     """Run the demo, describing each step on stdout. No process or file is left behind.
 
     Returns the exit code: 0 on success, 1 on failure (the reason is printed to stderr), or 128 plus the signal number
     if a signal interrupted the demo.
     """
     try:
-        return trio.run(_run)
+        return trio.run(_run, echo)
     except KeyboardInterrupt:  # raised before the first step or after the last one
         return 128 + signal.SIGINT
 
 
-async def _run() -> int:
+async def _run(echo: Echo) -> int:
     signals: list[int] = []
     failures: list[BaseException] = []
     with (
@@ -46,7 +46,7 @@ async def _run() -> int:
         tempfile.TemporaryDirectory(prefix="replikv-demo-", ignore_cleanup_errors=True) as root,
         trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as arriving,
     ):
-        story = Story(Path(root), Narrator())
+        story = Story(Path(root), Narrator(echo))
 
         async def end_by_signal(scope: trio.CancelScope) -> None:
             async for number in arriving:
@@ -62,16 +62,16 @@ async def _run() -> int:
         except* (DemoError, OSError) as group:
             failures += _leaves(group)
     if failures:
-        return _fail(f"{failures[0]} (while {story.step})", failures)
+        return _fail(echo, f"{failures[0]} (while {story.step})", failures)
     if signals:
         return 128 + signals[0]
     if time.cancelled_caught:
-        return _fail(f"the demo took longer than {TIME_MAX_S:.0f} s, while {story.step}")
+        return _fail(echo, f"the demo took longer than {TIME_MAX_S:.0f} s, while {story.step}")
     return 0
 
 
-def _fail(reason: str, failures: Sequence[BaseException] = ()) -> int:
-    sys.stderr.write(f"replikv demo: failed: {reason}\n")
+def _fail(echo: Echo, reason: str, failures: Sequence[BaseException] = ()) -> int:
+    echo(f"replikv demo: failed: {reason}", err=True)
     if any(isinstance(failure, OSError) and failure.errno in (errno.EPIPE, errno.EINVAL) for failure in failures):
         # The pipe's reader has exited (``replikv demo | head -3``), which Windows reports as EINVAL. Redirect stdout
         # so that the final flush succeeds.

@@ -58,9 +58,9 @@ class Member:
         self._since = since
         directory = os.path.join(root, node_id)
         if members is None:
-            self._cluster = Cluster(data_dir=directory)
+            self._cluster = Cluster(data_dir=directory, no_auth=False)
         else:
-            self._cluster = Cluster(node_id, members=members, data_dir=directory)
+            self._cluster = Cluster(node_id, members=members, data_dir=directory, no_auth=False)
 
     async def run(self) -> None:
         """Run until stdin is closed."""

@@ -1,20 +1,27 @@
 """The demo's output: plain text lines prefixed with the elapsed time."""
 
-import sys
-from typing import Final
+from typing import Final, Protocol
 
 import trio
 
-__all__ = ["Narrator", "duration"]
+__all__ = ["Echo", "Narrator", "duration"]
 
 INDENT: Final = " " * 11
 """Padding as wide as the timestamp column."""
 
 
+class Echo(Protocol):
+    """The CLI's function for writing a line of output."""
+
+    def __call__(self, line: str, /, *, err: bool = False, flush: bool = False) -> None:
+        """Write the line to stdout, or with ``err``, to stderr."""
+
+
 class Narrator:
     """Prints the demo's progress to stdout. Times are relative to when this object was created."""
 
-    def __init__(self) -> None:
+    def __init__(self, echo: Echo) -> None:
+        self._echo = echo
         self._began = trio.current_time()
 
     def title(self, text: str) -> None:
@@ -27,8 +34,8 @@ class Narrator:
         self._write(f"{elapsed_s:6.2f} s   {text}", *(INDENT + detail for detail in details))
 
     def _write(self, *lines: str) -> None:
-        sys.stdout.write("".join(f"{line}\n" for line in lines))
-        sys.stdout.flush()
+        for line in lines:
+            self._echo(line, flush=True)
 
 
 def duration(seconds: float) -> str:

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from replikv.cli.client.command import Exit, connect, data_dir_option, exit_code, json_option
-from replikv.cli.client.output import printable, write_json
+from replikv.cli.client.output import write_json
+from replikv.cli.escapes import echo
 from replikv.errors import ReplikvError, cli_message
 from replikv.project.directory import default_data_dir
 
@@ -91,7 +92,7 @@ def check(
             with connect(data_dir.absolute()) as peer:  # the module may change the working directory
                 result = examine_peer(module, peer)
     except ReplikvError as exc:
-        print(f"replikv check: {printable(cli_message(exc))}", file=sys.stderr)
+        echo(f"replikv check: {cli_message(exc)}", err=True)
         code = exit_code(exc)
     else:
         code = _report(result, allow_unknown=allow_unknown, as_json=as_json)
@@ -111,7 +112,7 @@ def _report(result: Result, *, allow_unknown: bool, as_json: bool) -> Exit:
     allowed = [each for each in result.problems if allow_unknown and each.is_unknown]
     problems = [each for each in result.problems if not (allow_unknown and each.is_unknown)]
     for warning in result.warnings:
-        print(f"replikv check: warning: {printable(warning)}", file=sys.stderr)
+        echo(f"replikv check: warning: {warning}", err=True)
     if as_json:
         rows = {"problems": problems, "allowed": allowed}
         write_json(
@@ -120,11 +121,13 @@ def _report(result: Result, *, allow_unknown: bool, as_json: bool) -> Exit:
         )
     else:
         for each in allowed:
-            print(f"allowed: {printable(each.reason)}")
+            echo(f"allowed: {each.reason}")
         for remedy in dict.fromkeys(each.remedy for each in problems):
-            print(*(printable(each.reason) for each in problems if each.remedy == remedy), f"    {remedy}", sep="\n")
-        values = f"{_count(result.checked, 'value')} under {printable(', '.join(result.prefixes)):.200}"
-        print(f"checked {values}: {_count(len(problems), 'problem') if problems else 'no problems'}")
+            for reason in (each.reason for each in problems if each.remedy == remedy):
+                echo(reason)
+            echo(f"    {remedy}")
+        values = f"{_count(result.checked, 'value')} under {', '.join(result.prefixes):.200}"
+        echo(f"checked {values}: {_count(len(problems), 'problem') if problems else 'no problems'}")
     return Exit.FAILED if problems else Exit.DONE
 
 

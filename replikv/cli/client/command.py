@@ -10,7 +10,7 @@ from typing import Any
 
 import click
 
-from replikv.cli.escapes import discard_output, is_broken_pipe, printable
+from replikv.cli.escapes import discard_output, echo, echo_lines, is_broken_pipe
 from replikv.control.client import ControlClient, NoPeerError, socket_of
 from replikv.control.host_client import HostClient
 from replikv.control.protocol import startup_path
@@ -170,23 +170,23 @@ def run(commands: dict[str, click.Command], args: Sequence[str]) -> int:
     except click.UsageError as exc:
         where = exc.ctx.command_path if exc.ctx else f"replikv {name}"
         if exc.ctx:
-            print(exc.ctx.get_usage(), file=sys.stderr)
-        reason = printable(exc.format_message()).removesuffix(".")
+            echo_lines(exc.ctx.get_usage(), err=True)
+        reason = exc.format_message().removesuffix(".")
         if isinstance(exc, click.NoSuchOption) and not exc.possibilities:
             reason += ": put -- before arguments that start with a dash"
-        print(f"{where}: {reason}\nTry '{where} --help'.", file=sys.stderr)
+        echo(f"{where}: {reason}", err=True)
+        echo(f"Try '{where} --help'.", err=True)
         return Exit.USAGE
     except KeyboardInterrupt:
         return Exit.INTERRUPTED
     except SchemaError as exc:  # the message is the key followed by the application's own error text
-        print(printable(str(exc)), file=sys.stderr)
+        echo(str(exc), err=True)
         return Exit.FAILED
     except ReplikvError as exc:
         code = exit_code(exc)
         reads_locally = any(each.name == "local" for each in commands[name].params)
         hint = "; use --local to read this peer's replica" if code is Exit.UNAVAILABLE and reads_locally else ""
-        reason = printable(cli_message(exc))
-        print(f"replikv {name}: {reason}{hint}", file=sys.stderr)
+        echo(f"replikv {name}: {cli_message(exc)}{hint}", err=True)
         return code
     except OSError as exc:
         if not is_broken_pipe(exc):

@@ -15,7 +15,8 @@ import click
 
 from replikv.cli.client.command import Exit, command, seconds
 from replikv.cli.client.held_lock import GRACE_S, HeldLock
-from replikv.cli.client.output import print_if_tty, printable, write_json
+from replikv.cli.client.output import print_if_tty, write_json
+from replikv.cli.escapes import echo
 from replikv.control.client import ControlClient, HeldError
 from replikv.process.expiring import STEP_S
 
@@ -111,14 +112,14 @@ def _while_held(
     if sys.platform == "win32":  # Python's handler cannot run during a blocking read, so let Ctrl-C end the process
         previous = signal.signal(signal.SIGINT, signal.SIG_DFL)
         context.call_on_close(lambda: signal.signal(signal.SIGINT, previous))
-    notice = threading.Timer(NOTICE_S, print_if_tty, [f"waiting for {what}", sys.stderr])
+    notice = threading.Timer(NOTICE_S, print_if_tty, [f"waiting for {what}"], {"err": True})
     notice.start()
     try:
         connections = context.with_resource(contextlib.ExitStack())
         outlived = bool(words) and sys.platform != "win32"  # Windows kills the command together with this process
         held_lock = HeldLock(peer, connections, call, arguments, outlived=outlived)
     except HeldError as exc:
-        print_if_tty(str(exc), sys.stderr)
+        print_if_tty(str(exc), err=True)
         return Exit.NOT_HELD
     finally:
         notice.cancel()
@@ -130,7 +131,7 @@ def _while_held(
             if as_json:
                 write_json({"token": held_lock.token, "key": held_lock.key})
             else:
-                print(f"holding {printable(what)}, token {held_lock.token}")
+                echo(f"holding {what}, token {held_lock.token}")
             sys.stdout.flush()
             code = 0
             held_lock.wait_lost()
@@ -138,7 +139,7 @@ def _while_held(
             held_lock.release()
     if held_lock.loss_reason is None:
         return code
-    print(f"replikv: {printable(what)} was lost: {printable(held_lock.loss_reason)}", file=sys.stderr)
+    echo(f"replikv: {what} was lost: {held_lock.loss_reason}", err=True)
     if sys.platform == "win32" and held_lock.timed_out:
         # Closing the connection may wait for the silent peer, and the command's children run until this process exits.
         os._exit(Exit.NOT_HELD)
@@ -180,7 +181,7 @@ class _ChildProcess:
                 code = process.returncode
         except OSError as exc:
             program = exc.filename or self._words[0]  # Windows does not report the name
-            print(f"replikv: cannot run {printable(str(program))}: {exc.strerror}", file=sys.stderr)
+            echo(f"replikv: cannot run {program}: {exc.strerror}", err=True)
             return 127 if isinstance(exc, FileNotFoundError) else 126
         finally:
             for signum, handler in previous_handlers.items():

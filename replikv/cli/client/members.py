@@ -1,6 +1,5 @@
 """Cluster administration commands: status, members, doctor, member, transfer-leader and snapshot."""
 
-import sys
 from typing import Any
 
 import click
@@ -9,6 +8,7 @@ from rich.text import Text
 from replikv.cli.client.command import Exit, command
 from replikv.cli.client.output import console, print_if_tty, printable, styled, table, write_json
 from replikv.cli.client.times import format_time
+from replikv.cli.escapes import echo
 from replikv.control.client import ControlClient
 from replikv.transport.addresses import parse_address
 
@@ -39,14 +39,17 @@ def status(peer: ControlClient, as_json: bool) -> None:
     screen.print()
     screen.print(member_table(info))
     if len(voters := [name for name, each in info["members"].items() if each["role"] == "voter"]) == 2:
-        print(
-            f"\nWrites need both {printable(' and '.join(voters))}, because they are the only voters. Add a third host,"
+        echo()
+        echo(
+            f"Writes need both {' and '.join(voters)}, because they are the only voters. Add a third host,"
             " or remove one of the two and restart it with REPLIKV_LEARNER=true."
         )
     for reason in peer.call("doctor"):
-        print(f"\n{styled(printable(reason), 'bad')}")
+        echo()
+        echo(styled(reason, "bad"))
     for line in notice_lines(peer):
-        print(f"\n{line}")
+        echo()
+        echo(line)
 
 
 def notice_lines(peer: ControlClient) -> list[str]:
@@ -107,9 +110,9 @@ def doctor(peer: ControlClient, as_json: bool) -> Exit:
         print_if_tty("This peer has found no problems.")
     else:
         for reason in reasons:
-            print(printable(reason))
+            echo(reason)
     for line in notices:
-        print(line, file=sys.stderr if as_json else sys.stdout)
+        echo(line, err=as_json)
     return Exit.FAILED if reasons else Exit.DONE
 
 

@@ -1,26 +1,27 @@
 """Command output, as human-readable lines or as JSON.
 
-Keys and values can contain anything, so terminal control characters are escaped. Confirmation messages are only written
-to a terminal, because cron would otherwise send them by email.
+Confirmation messages are only written to a terminal, because cron would otherwise send them by email.
 """
 
 import json
 import os
 import sys
-from typing import Any, Final, TextIO
+from collections.abc import Iterable
+from typing import Any, Final, override
 
-from rich.console import Console
+from rich.console import Console, ConsoleOptions, RenderableType
+from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
 
-from replikv.cli.escapes import printable
+from replikv.cli.escapes import Styled, echo, printable
 
 __all__ = ["as_text", "console", "print_if_tty", "printable", "styled", "table", "write_json"]
 
 PIPE_COLUMNS: Final = 100_000
 """The table width when output goes to a file or pipe, large enough that nothing is truncated."""
 
-_STYLES: Final = {"key": "36", "good": "32", "bad": "31", "dim": "2"}
+_STYLES: Final = {"key": 36, "good": 32, "bad": 31, "dim": 2}
 
 
 def as_text(value: Any) -> str:
@@ -30,26 +31,32 @@ def as_text(value: Any) -> str:
 
 def write_json(data: Any) -> None:
     """Write a line of JSON."""
-    print(json.dumps(data))
+    echo(json.dumps(data))
 
 
-def print_if_tty(text: str, file: TextIO | None = None) -> None:
+def print_if_tty(text: str, *, err: bool = False) -> None:
     """Print a status message if the output is a terminal. Scripts use the exit code and ``--json`` instead."""
-    file = file or sys.stdout
-    if file.isatty():
-        print(printable(text), file=file, flush=True)
+    if (sys.stderr if err else sys.stdout).isatty():
+        echo(text, err=err, flush=True)
 
 
-def styled(text: str, style: str) -> str:
-    """Return the text with ANSI colours if standard output is a terminal and colours are enabled."""
+def styled(text: str, style: str) -> str | Styled:
+    """Return a column for ``echo``, which is coloured if standard output is a terminal and colours are enabled."""
     if not sys.stdout.isatty() or os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb":
         return text
     if sys.platform == "win32" and console().legacy_windows:  # this console would print the escape sequences
         return text
-    return f"\x1b[{_STYLES[style]}m{text}\x1b[0m"
+    return Styled(text, _STYLES[style])
 
 
 class _Console(Console):
+    @override
+    def render(self, renderable: RenderableType, options: ConsoleOptions | None = None) -> Iterable[Segment]:
+        """Escape control characters. A table's cells should be escaped beforehand, so that their widths are right."""
+        for each in super().render(renderable, options):
+            yield each if each.control else each._replace(text=printable(each.text, keep="\n"))
+
+    @override
     def on_broken_pipe(self) -> None:
         """Let the command report a closed pipe with its own exit code, instead of rich's."""
         self.quiet = True

@@ -14,6 +14,7 @@ from rich.text import Text
 
 from replikv.cli.client.output import console, printable
 from replikv.cli.client.times import format_duration, format_time
+from replikv.cli.escapes import echo
 
 __all__ = ["Record", "Row", "format_keys", "format_undo", "write_history", "write_settings"]
 
@@ -59,7 +60,7 @@ def write_settings(rows: Sequence[Row]) -> None:
         return
     for row in rows:
         change = row["last_change"]
-        _write_columns(
+        echo(
             row["key"],
             _value(row["value"], row),
             row["source"],
@@ -77,7 +78,7 @@ def write_history(records: Sequence[Record]) -> None:
         _write_paragraphs([_change_paragraph(record) for record in records])
         return
     for record in records:
-        _write_columns(
+        echo(
             str(record["revision"]),
             "" if record["time"] is None else f"{format_time(record['time'])} UTC",
             record["author"] or "",
@@ -105,10 +106,6 @@ def format_keys(keys: Sequence[str], conjunction: str = "and") -> str:
 
 
 # -- layout ------------------------------------------------------------------------------------------------------------
-
-
-def _write_columns(*columns: str) -> None:
-    print("\t".join(map(printable, columns)))
 
 
 def _write_paragraphs(paragraphs: list[list[Text]]) -> None:
