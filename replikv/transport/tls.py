@@ -99,6 +99,11 @@ def _checked(tls: object) -> tuple[ssl.SSLContext, ssl.SSLContext]:
                 " without a certificate: set verify_mode = ssl.CERT_REQUIRED, and load your cluster's CA"
                 " certificate"
             )
+    if accepting.post_handshake_auth:
+        raise ConfigurationError(
+            "the accepting context of tls has post_handshake_auth, so it accepts peers without a certificate: set"
+            " post_handshake_auth = False"
+        )
     return accepting, dialing
 
 
