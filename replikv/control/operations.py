@@ -23,6 +23,7 @@ from replikv.control.claims import Caller, ClientClaim
 from replikv.control.inspection import describe_record, holders, recent_changes, search
 from replikv.control.jobs import describe_job, describe_jobs, steer_job
 from replikv.control.leases import describe_leases
+from replikv.control.masked_values import masked_item
 from replikv.control.nested_settings import find_secrets
 from replikv.control.notices import read_notices
 from replikv.control.rendering import is_large, render
@@ -31,9 +32,7 @@ from replikv.control.settings import LiveSettings
 from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
 from replikv.introspection.annotations import signature_of
 from replikv.jobs.status import collect_job_findings, collect_job_notices
-from replikv.live_settings.secrecy import IsSecret, always
 from replikv.machine.json_values import from_json, to_json
-from replikv.masking import HIDDEN
 from replikv.peer.monitoring.full_disks import full_voters
 from replikv.peer.snapshots.backup import capture_backup
 from replikv.peer.snapshots.slices import chunks_in_slices
@@ -106,11 +105,13 @@ class Operations:
         found = store.entries(key, stop=key + "\0", limit=1, revision=revision)
         if (entry := next(iter(found), None)) is None:
             return None
-        mask, is_secret = self._for_display if masked else self._masked, self._bindings.secrecy(key)
-        result = await render(lambda: mask(_entry(entry), is_secret), in_thread=masked and is_large(entry.value))
+        secrecy = self._bindings.secrecy(key)
+        result = await render(
+            lambda: masked_item(_entry(entry), secrecy, credentials=masked), in_thread=masked and is_large(entry.value)
+        )
         if secret_paths:
             bindings = [each for each in self._bindings.above(key) if key in each.fields]
-            was_secret = is_secret is not None and is_secret is not always and is_secret(entry.value)
+            was_secret = secrecy.hides(entry.mod_revision) and not secrecy.is_own_secret
             result["secret_paths"] = await render(
                 lambda: [path for each in bindings for path in find_secrets(each, key, entry.value, was_secret)],
                 in_thread=is_large(entry.value),
@@ -183,11 +184,13 @@ class Operations:
         values: bool = True,
         local: bool = False,
         reveal: bool = False,
+        masked: bool = False,
     ) -> int:
         """Stream the entries in a range as ordered pages, after a read barrier, and return the map's revision.
 
         Each page is a list of entries, which contain only ``key`` if ``values`` is false. With ``local``, the barrier
         is skipped, so the call works even without a leader. With ``reveal``, secrets are included, as in a backup.
+        With ``masked``, credentials are hidden as well as secrets.
         """
         store = self._cluster.store
         if not local:
@@ -197,8 +200,8 @@ class Operations:
         page: list[dict[str, Any]] = []
         until = time.perf_counter() + PAGE_S
         for entry in entries:
-            is_secret = self._bindings.secrecy(entry.key) if values and not reveal else None
-            page.append(self._masked(_entry(entry), is_secret) if values else {"key": entry.key})
+            item = _entry(entry) if values else {"key": entry.key}
+            page.append(await self._shown(item, credentials=masked) if values and not reveal else item)
             if time.perf_counter() >= until:
                 await self._send(page)
                 page = []
@@ -214,17 +217,28 @@ class Operations:
         kinds: Sequence[Kind] | None = None,
         since: int | None = None,
         snapshot: bool = False,
+        masked: bool = False,
     ) -> None:
         """Stream changes until the call is cancelled.
 
         The first item is null, and signals that the watch has started. Each further item is a change, with ``kind``,
-        ``key``, ``value``, ``previous``, ``revision`` and ``created``.
+        ``key``, ``value``, ``previous``, ``revision`` and ``created``. ``masked`` is as in ``list``.
         """
         watching = self._cluster.store.watch(prefix, key=key, kinds=kinds, since=since, snapshot=snapshot)
         async with watching as changes:
             await self._send(None)  # signals that the watch has started, so no later change is missed
             async for change in changes:
-                await self._send(self._masked(_change(change), self._bindings.secrecy(change.key)))
+                await self._send(await self._shown(_change(change), credentials=masked))
+
+    async def mask(self, values: dict[str, Any], credentials: bool = True) -> dict[str, Any]:
+        """Return the values as they could be displayed if they were stored under these keys."""
+        if type(values) is not dict:
+            raise ConfigurationError("values must be an object that maps keys to values")
+        shown = {}
+        for key, value in values.items():
+            shown[key] = (await self._shown({"key": key, "value": value}, credentials=credentials))["value"]
+            await trio.lowlevel.checkpoint()
+        return shown
 
     # -- browsing the map ----------------------------------------------------------------------------------------------
 
@@ -346,31 +360,14 @@ class Operations:
     def _settings(self) -> LiveSettings:
         return LiveSettings(pinned(self._cluster.store), self._bindings)
 
-    def _masked(self, found: dict[str, Any], is_secret: IsSecret | None) -> dict[str, Any]:
-        """If this entry or change has a secret, redact its values and its size. Thread-safe."""
-        values = (from_json(found.get(name)) for name in ("value", "previous"))
-        if is_secret is None or not (is_secret is always or any(map(is_secret, values))):
-            return found
-        if found.get("kind", "put") == "put":
-            found["value"] = HIDDEN
-        if found.get("previous") is not None:
-            found["previous"] = HIDDEN
-        found.pop("bytes", None)
-        return found | {"secret": True}
-
-    def _for_display(self, found: dict[str, Any], is_secret: IsSecret | None) -> dict[str, Any]:
-        """Like ``_masked``, but also mask credentials."""
-        bindings, found = self._bindings, self._masked(found, is_secret)
-        if "value" not in found or "secret" in found or not bindings.may_concern(found["key"].encode()):
-            return found
-        found["value"] = to_json(bindings.masked(found["key"], from_json(found["value"])))
-        if found["value"] != HIDDEN:
-            return found
-        found.pop("bytes", None)
-        return found | {"secret": True}
+    async def _shown(self, item: dict[str, Any], *, credentials: bool) -> dict[str, Any]:
+        """Implement :func:`masked_item` for an entry or change of any size."""
+        secrecy = self._bindings.secrecy(item["key"])
+        in_thread = credentials and bool(secrecy.credentials) and is_large(item)
+        return await render(lambda: masked_item(item, secrecy, credentials=credentials), in_thread=in_thread)
 
     def _all_for_display(self, found: Iterable[dict[str, Any]]) -> Sequence[dict[str, Any]]:
-        return [self._for_display(each, self._bindings.secrecy(each["key"])) for each in found]
+        return [masked_item(each, self._bindings.secrecy(each["key"]), credentials=True) for each in found]
 
     # -- jobs ----------------------------------------------------------------------------------------------------------
 

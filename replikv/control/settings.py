@@ -40,10 +40,10 @@ from replikv.introspection.conversion import structured
 from replikv.introspection.fields import MISSING, library_of
 from replikv.live_settings.bindings import Bindings
 from replikv.live_settings.effective import EffectiveValues
-from replikv.live_settings.history import RECORDS_MAX, SECRET, entries_of, undo_key, with_values
+from replikv.live_settings.history import RECORDS_MAX, entries_of, undo_key, with_values
 from replikv.live_settings.listing import describe_field, displayed, is_in_environment
 from replikv.live_settings.objects import same
-from replikv.live_settings.secrecy import always
+from replikv.live_settings.secrecy import Secrecy
 from replikv.machine.json_values import from_json, to_json
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.record import lease_of, mod_revision_of
@@ -67,6 +67,7 @@ _SPLIT: Final = (list, tuple, set, frozenset, dict, frozendict)
 
 _NOT_RECORDED: Final = {
     "secret": "the previous value is a secret, and secrets are not recorded; set the value again",
+    "credential": "the previous value has a credential, and credentials are not recorded; set the value again",
     "too large": "the previous value was too large to record; set the value again",
 }
 
@@ -79,6 +80,9 @@ class _Values(NamedTuple):
     initial: Any
     rejected: Any
     texts: dict[str, str | None]
+    secrecy: Secrecy
+    """That of the field's key."""
+    last_change_secrecy: Secrecy
 
 
 class LiveSettings:
@@ -128,9 +132,8 @@ class LiveSettings:
     def _row(self, effective: EffectiveValues, key: str) -> tuple[dict[str, Any], _Values]:
         """Read what is known about a field, for :meth:`_completed`."""
         binding = effective.binding
-        is_secret = self._bindings.hides(key) or any(
-            each.credentials.fields.get(key) for each in self._bindings.above(key)
-        )
+        secrecy = self._bindings.secrecy(key)
+        is_secret = self._holds_secret(effective, key) or any(each.fields.get(key) for each in secrecy.credentials)
         one, value = binding.fields[key], binding.value_at(binding.paths[key], effective.made.settings)
         default = _default_of(binding, key)
         rejected = {"reason": _reason(effective.refused[key], key)} if key in effective.refused else None
@@ -149,19 +152,40 @@ class LiveSettings:
         row |= to_json(describe_field(one))
         row |= dict.fromkeys(("value", "default", "initial", "texts"))
         takes_text = row["kind"] == "text" or isinstance(one.field.default, str)
-        stored, secrecy = effective.stored(key), self._bindings.secrecy(key)
-        # The stored value may have a secret of another release, although the field's value cannot.
-        is_stored_secret = stored is not None and secrecy is not None and secrecy(stored.plain)
-        inputs = {"value": value, "initial": one.initial} if takes_text and not (is_secret or is_stored_secret) else {}
+        stored = effective.stored(key)
+        inputs = {"value": value, "initial": one.initial} if takes_text and not is_secret else {}
         texts = {name: effective.text_of(key, each) for name, each in inputs.items() if isinstance(each, _SPLIT)}
         row |= {"source": source, "source_key": source_key, "stored": key in self._keyspace, "rejected": rejected}
         row["lease"] = self._setting_lease(effective, key)
         row["revision"] = sum(self._revisions(key).values())
-        row["last_change"] = next(iter(self._records(self._changed_through(key, supplier) or key, 1)), None)
+        changed = self._changed_through(key, supplier) or key
+        row["last_change"] = next(iter(self._records(changed, 1)), None)
         refused = stored.plain if stored and rejected else MISSING
-        if is_stored_secret and refused is not MISSING and refused is not None:
+        if refused is not MISSING and refused is not None and self._hides(secrecy, key):
             refused = HIDDEN
-        return row, _Values(value, default, one.initial, refused, texts)
+        changed_secrecy = secrecy if changed == key else self._bindings.secrecy(changed)
+        return row, _Values(value, default, one.initial, refused, texts, secrecy, changed_secrecy)
+
+    def _holds_secret(self, effective: EffectiveValues, key: str) -> bool:
+        """Return whether a field is a secret, or its value in effect includes one that another class has declared."""
+        binding = effective.binding
+        below = [each for each in binding.paths if each.startswith(f"{key}/")] if binding.fields[key].is_nested else []
+        for each in key, *below:
+            if not (secrecy := self._bindings.secrecy(each)).periods:
+                continue
+            if secrecy.is_own_secret:
+                return True
+            # If the latest value is refused, the one in effect may be from any revision.
+            if (source := _source_key(effective, each)) and (
+                source in effective.refused
+                or (self._hides(secrecy, source) and self._hides(self._bindings.secrecy(source), source))
+            ):
+                return True
+        return False
+
+    def _hides(self, secrecy: Secrecy, key: str) -> bool:
+        """Return whether a value is a secret if it was written along with the current value of ``key``."""
+        return secrecy.hides(mod_revision_of(record) if (record := self._keyspace.get(key)) else 0)
 
     def _completed(self, row: dict[str, Any], values: _Values, redact: Callable[[str], str] | None) -> dict[str, Any]:
         """Add the masked values to a row. ``redact`` is given if the field is derived. Thread-safe."""
@@ -169,7 +193,7 @@ class LiveSettings:
         def shown(value: Any) -> Any:
             if row["secret"] and value is not None:
                 return HIDDEN
-            plain = self._bindings.masked(row["key"], displayed(value))
+            plain = values.secrecy.masked(displayed(value))
             return to_json(_redacted(plain, redact) if redact else plain)
 
         row["initial"] = shown(values.initial)
@@ -183,7 +207,7 @@ class LiveSettings:
                 not row["secret"] and row["initial"] == row["default"]
             )
             row["source"] = "default" if is_default else "derived" if redact else "application"
-        return row | {"last_change": row["last_change"] and self._masked(row["last_change"])}
+        return row | {"last_change": row["last_change"] and _masked(row["last_change"], values.last_change_secrecy)}
 
     async def history(self, key: Any, *, keep_ttl: bool) -> dict[str, Any]:
         """Return a setting's records, and say which of them an undo would revert."""
@@ -193,24 +217,18 @@ class LiveSettings:
         records = self._records(key)
         target = self._undo_target(key, records, keep_ttl=keep_ttl) if is_bound else None
         undo = target["revision"] if isinstance(target, dict) else None
-        masked = await render(lambda: [*map(self._masked, records)], in_thread=is_large(records))
+        secrecy = self._bindings.secrecy(key)
+        masked = await render(lambda: [_masked(each, secrecy) for each in records], in_thread=is_large(records))
         return {"records": masked, "undo": undo}
 
-    def _masked(self, record: dict[str, Any]) -> dict[str, Any]:
-        """Return a record for display, without its credentials."""
-        return with_values(record, lambda value: to_json(self._bindings.masked(record["key"], value)))
-
     def _records(self, key: str, limit: int = RECORDS_MAX) -> list[dict[str, Any]]:
-        records, is_secret = self._bindings.recorder.records(key, limit), self._bindings.secrecy(key) is always
+        records = self._bindings.recorder.records(key, limit)
         for record in records:
             for name in ("old", "new"):
                 if (state := record[name]) is None:
                     continue
-                if "value" not in state:
-                    record[name] = {"omitted": state["omitted"]}
-                else:  # a release in which the field was not a secret may have recorded it
-                    record[name] = SECRET if is_secret else {"value": state["value"]}
-                record[name] = record[name] | ({"leased": True} if state.get("leased") else {})
+                content = {"value": state["value"]} if "value" in state else {"omitted": state["omitted"]}
+                record[name] = content | ({"leased": True} if state.get("leased") else {})
         return records
 
     def _binding_of(self, key: object) -> Binding:
@@ -304,7 +322,9 @@ class LiveSettings:
         values = {key: one["old"]["value"] if one["old"] else MISSING for key, one in targets.items()}
         leases = {key: self._key_lease(key) for key, one in targets.items() if "leased" in (one["old"] or ())}
         result = await self._write(values, revisions, {key: one["revision"] for key, one in targets.items()}, leases)
-        return result | {"undone": [*map(self._masked, targets.values())]} if "revision" in result else result
+        if "revision" not in result:
+            return result
+        return result | {"undone": [_masked(one, self._bindings.secrecy(key)) for key, one in targets.items()]}
 
     def _undo_target(self, key: str, records: list[dict[str, Any]], *, keep_ttl: bool) -> dict[str, Any] | str:
         """Return the record that an undo of a setting would revert, or the reason why it would be refused."""
@@ -372,7 +392,7 @@ class LiveSettings:
             try:
                 writes[key] = data = None if value is MISSING else encoded_value(self._store, key, value)
             except EncodingError as exc:
-                errors[key] = "this value cannot be stored" if self._bindings.hides(key) else str(exc)
+                errors[key] = "this value cannot be stored" if self._bindings.secrecy(key).hides() else str(exc)
             else:
                 if data is not None and f":{HIDDEN}@".encode() in data:
                     errors[key] = "the asterisks stand for a hidden password: enter the real one"
@@ -388,6 +408,11 @@ class LiveSettings:
                 # An error about the whole object may be due to the values that were left out.
                 return errors or dict.fromkeys(writes, _reason(str(exc), exc.key))
         return errors
+
+
+def _masked(record: dict[str, Any], secrecy: Secrecy) -> dict[str, Any]:
+    """Return a record for display, without its credentials. Thread-safe."""
+    return with_values(record, lambda value: to_json(secrecy.masked(value)))
 
 
 def _redacted(plain: Any, redact: Callable[[str], str]) -> Any:

@@ -14,15 +14,15 @@ from typing import Any, Final
 import trio
 
 from replikv.errors import ClusterClosedError, ConfigurationError, SchemaError
-from replikv.live_settings.attribution import current_attribution
+from replikv.live_settings.attribution import Attribution, current_attribution
 from replikv.live_settings.binding import Binding, Values
 from replikv.live_settings.copies import LastValidCopies
 from replikv.live_settings.effective import LAST_VALID_PREFIX, EffectiveValues
 from replikv.live_settings.findings import Finding, unknown_key, value_findings
-from replikv.live_settings.history import setting_of, with_values
 from replikv.live_settings.index import BindingIndex
 from replikv.live_settings.recorder import Recorder
-from replikv.live_settings.secrecy import IsSecret, always, secrecy_of, subject_of
+from replikv.live_settings.secrecy import Secrecy, secrecy_of
+from replikv.live_settings.upkeep import SecrecyUpkeep
 from replikv.live_settings.writes import branches_of, writes_of
 from replikv.machine.commands import Operation
 from replikv.machine.keyspace import Keyspace
@@ -66,6 +66,7 @@ class Bindings:
         self._replicator: Replicator | None = None
         self._thread: LoopThread | None = None
         self._copies: LastValidCopies
+        self._upkeep: SecrecyUpkeep
         self.recorder: Recorder
         # The keyspace, revision and number of bindings at the last look for changes.
         self._keyspace: Keyspace | None = None
@@ -126,6 +127,7 @@ class Bindings:
         Returns a ``propose`` function that validates each command before proposing it.
         """
         self._copies = LastValidCopies(replicator)
+        self._upkeep = upkeep = SecrecyUpkeep(replicator, self._index)
         self._thread, self._replicator, self._keyspace = LoopThread(), replicator, None
         self._changed = trio.Event()  # after a fork, the old one has the parent's waiters
         self.recorder = recorder = Recorder(replicator, self.secrecy)
@@ -140,11 +142,20 @@ class Bindings:
                 branches = [*filter(None, writes_of(payload, replicator.replica.keyspace, self._index.fields_in))]
                 for writes in branches:
                     self.check(writes)
+                if prefixes := upkeep.undeclared(key for writes in branches for key in writes):
+                    return declare_first(prefixes, kind, payload, deadline, origin())
                 if len(branches) == 1 and deadline is None:
                     return recorder.propose(payload, branches[0], self._index.fields_among(branches[0]), origin())
             elif origin() is None and not (bindings and payload[0] in _DELETING_RANGES):
                 return propose(kind, payload, deadline)
             return recorder.attribute(partial(propose, kind, payload, deadline), payload, origin())
+
+        async def declare_first(
+            prefixes: list[str], kind: int, payload: bytes, deadline: float | None, author: Attribution | None
+        ) -> bytes:
+            deadline = deadline or trio.current_time() + replicator.settings.request_timeout_s
+            await upkeep.declare(prefixes, deadline)
+            return await recorder.attribute(partial(propose, kind, payload, deadline), payload, author)
 
         return checked
 
@@ -195,29 +206,10 @@ class Bindings:
         """Return the values of the bindings with this field, except for any that another thread is still adding."""
         return [self._effective_values[each] for each in self._index.with_field(key) if each in self._effective_values]
 
-    def hides(self, key: str) -> bool:
-        """Return whether a bound class declares a key's value to be a secret. This method is thread-safe."""
-        subject = subject_of(key)
-        return any(binding.hides(subject) for binding in self._index.above(subject))
-
-    def secrecy(self, key: str) -> IsSecret | None:
+    def secrecy(self, key: str) -> Secrecy:
         """Implement :func:`secrecy_of` for this replica. Call this in the peer's event loop."""
-        if not self._all or self._replicator is None:
-            return None
-        return secrecy_of(self._index, self._replicator.replica.keyspace, key, self._is_refused)
-
-    def _is_refused(self, key: str) -> bool:
-        values = (self._owner or self)._effective_values  # only the owner keeps them up to date
-        return any(key in values[each].refused for each in self._index.with_field(key) if each in values)
-
-    def masked(self, key: str, value: Any) -> Any:
-        """Return the plain value of any key, with placeholders for the credentials of the bound settings."""
-        if setting := setting_of(key):
-            return with_values(value, partial(self.masked, setting)) if type(value) is dict else value
-        subject = subject_of(key)
-        for binding in self._index.above(subject):
-            value = binding.credentials.masked(subject, value)
-        return value
+        keyspace = Keyspace() if self._replicator is None else self._replicator.replica.keyspace
+        return secrecy_of(self._index, keyspace, key)
 
     def as_written(self, key: str, value: Any, literal: Any) -> Any:
         """Return a value from a file, with the text of its literals wherever the key's field takes text."""
@@ -308,6 +300,7 @@ class Bindings:
                 if self._unknown_keys.get(other):
                     self._scan_again(other)
         self._stale |= changed
+        self._upkeep.observe(added, keys)
         self.recorder.observe(settings, since, is_reloaded=is_reloaded)
 
     def _changed_by(self, keyspace: Keyspace, keys: Iterable[str]) -> Iterator[Binding]:
@@ -357,8 +350,8 @@ class Bindings:
     def _mask_former_secrets(self, effective: EffectiveValues) -> None:
         """Redact the reasons for rejected values. A class masks its own secrets, but not those of another release."""
         for key, reason in effective.refused.items():
-            stored, is_secret = effective.stored(key), self.secrecy(key)
-            if stored is not None and is_secret is not None and is_secret is not always and is_secret(stored.plain):
+            stored, secrecy = effective.stored(key), self.secrecy(key)
+            if stored is not None and secrecy.hides() and not secrecy.is_own_secret:
                 subject, separator, text = reason.partition(": ")
                 effective.refused[key] = subject + separator + redact(text, [stored.plain])
 

@@ -1,6 +1,5 @@
 """Composes the history record of a change to a setting, and the steps that store it."""
 
-import contextlib
 import itertools
 import sys
 from collections.abc import Iterable
@@ -11,11 +10,10 @@ from replikv.live_settings import history
 from replikv.live_settings.attribution import Attribution
 from replikv.live_settings.history import RECORDS_MAX, UNKNOWN, Entry
 from replikv.live_settings.objects import same
-from replikv.live_settings.secrecy import IsSecret, always
 from replikv.machine.txn import Delete, Put
-from replikv.machine.values import decode_value, encode_value
+from replikv.machine.values import encode_value
 
-__all__ = ["DEFERRED", "Seen", "Signature", "as_stored", "changed_with", "evictions", "put_step", "states_of"]
+__all__ = ["Seen", "Signature", "as_stored", "change_of", "changed_with", "evictions", "put_step"]
 
 TOGETHER_MAX: Final = 32
 """The maximum number of other keys that a record lists as having changed in the same revision."""
@@ -23,19 +21,16 @@ TOGETHER_MAX: Final = 32
 EVICTIONS_MAX: Final = 4
 """The maximum number of old records that are deleted along with writing a new one."""
 
-DEFERRED: Final = {"omitted": "deferred"}
-"""Stands for a state that is computed from the data and the lease once it is needed. It is never stored."""
-
 
 class Seen(NamedTuple):
     """The latest version of a setting that has been recorded or is waiting to be."""
 
     revision: int
-    state: dict[str, Any] | None
-    """What the version's record says, or ``DEFERRED``."""
-    data: bytes | None = None
-    """The encoded value, if it is known."""
+    data: bytes | None
+    """The encoded value. None if the key does not exist, or if only its record is known."""
     lease: int = 0
+    recorded: dict[str, Any] | None = None
+    """What the version's record says, if its value is not known."""
 
 
 class Signature(NamedTuple):
@@ -45,30 +40,16 @@ class Signature(NamedTuple):
     time: float
 
 
-def states_of(
-    seen: Seen, data: bytes | None, lease: int, is_secret: IsSecret | None, *, is_created: bool
-) -> tuple[dict[str, Any] | None, dict[str, Any] | None, bool]:
-    """Return the old and the new state for a write of ``data``, and whether that write is a change."""
-    old, new = seen.state, history.state_of(data, lease, is_secret=is_secret is always)
-    if old is DEFERRED:
-        old = history.state_of(seen.data, seen.lease, is_secret=is_secret is always)
-    if seen.data is not None and is_secret is not None and is_secret is not always:
-        old, new = _carrying_secret(seen.data, old, new, is_secret)
+def change_of(seen: Seen, data: bytes | None, lease: int, *, is_created: bool) -> dict[str, Any] | None:
+    """Return the ``old`` and ``new`` states for a write of ``data``, or None if that write changes nothing.
+
+    The states include any secrets, so they must go through :meth:`Secrecy.recordable`.
+    """
+    old, new = history.state_of(seen.data, seen.lease) or seen.recorded, history.state_of(data, lease)
     if old is None and not is_created:  # the key existed, but the change that created it is out of reach
         old = UNKNOWN
     is_unchanged = same(old, new) and (data == seen.data or "value" in (new or ()))
-    return old, new, not is_unchanged
-
-
-def _carrying_secret(
-    previous: bytes, old: dict[str, Any] | None, new: dict[str, Any] | None, is_secret: IsSecret
-) -> tuple[dict[str, Any] | None, dict[str, Any] | None]:
-    """Return the states of a change to a value that may have another release's secret, which the new value may keep."""
-    with contextlib.suppress(EncodingError):
-        if is_secret(value := decode_value(previous)) and not history.has_password(value):
-            record = history.without_secrets({"old": old, "new": new}, is_secret)
-            return record["old"], record["new"]
-    return old, new
+    return None if is_unchanged else {"old": old, "new": new}
 
 
 def changed_with(key: str, keys: Iterable[str]) -> list[str]:

@@ -7,41 +7,41 @@ A change made through a nested object's key appears in that key's history.
 """
 
 import contextlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 from replikv.errors import EncodingError
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.ranges import KeyRange
-from replikv.machine.record import Record, is_live, mod_revision_of, value_of
+from replikv.machine.record import Record, is_live, mod_revision_of, unpack_record, value_of
 from replikv.machine.reserved_keys import HISTORY_PREFIX
 from replikv.machine.values import decode_value
-from replikv.masking import texts_of, without_passwords
 
 __all__ = [
+    "CREDENTIAL",
     "FORMAT",
     "RECORDS_MAX",
     "SECRET",
     "UNKNOWN",
+    "VALUE_BYTES_MAX",
     "Entry",
     "checked",
     "entries_of",
-    "has_password",
-    "may_omit",
+    "entry_of",
+    "omissions",
+    "omits_credentials",
     "read_record",
     "record_key",
-    "recorded_values",
     "setting_of",
     "state_of",
+    "stored_record",
     "undo_key",
     "undone_by",
     "undone_in",
-    "was_secret",
     "with_values",
-    "without_secrets",
 ]
 
-FORMAT: Final = 1
+FORMAT: Final = 2
 
 RECORDS_MAX: Final = 20
 """The number of records that are kept for each setting."""
@@ -50,7 +50,10 @@ VALUE_BYTES_MAX: Final = 32 * 1024
 """The size of the largest encoded value that is recorded."""
 
 SECRET: Final = {"omitted": "secret"}
+CREDENTIAL: Final = {"omitted": "credential"}
 UNKNOWN: Final = {"omitted": "unknown"}
+
+_SOME_VALUE: Final[dict[str, Any]] = {"value": None}
 
 _FIELDS: Final[dict[str, tuple[type, ...]]] = {
     "time": (float, int),
@@ -103,27 +106,19 @@ def setting_of(key: str) -> str | None:
     return key.removeprefix(HISTORY_PREFIX).rpartition("@")[0] if key.startswith(HISTORY_PREFIX) else None
 
 
-def state_of(data: bytes | None, lease: int, *, is_secret: bool) -> dict[str, Any] | None:
-    """Return what a record says about a key's encoded value. None means that the key does not exist."""
+def state_of(data: bytes | None, lease: int) -> dict[str, Any] | None:
+    """Return what a record says about a key's encoded value, if it has no secret. None means that there is no key."""
     if data is None:
         return None
-    return _content(data, is_secret=is_secret) | ({"leased": True} if lease else {})
+    return _content(data) | ({"leased": True} if lease else {})
 
 
-def _content(data: bytes, *, is_secret: bool) -> dict[str, Any]:
-    if is_secret:
-        return SECRET
+def _content(data: bytes) -> dict[str, Any]:
     if len(data) > VALUE_BYTES_MAX:
         return {"omitted": "too large"}
     with contextlib.suppress(EncodingError):
-        value = decode_value(data)
-        return SECRET if b"://" in data and has_password(value) else {"value": value}
+        return {"value": decode_value(data)}
     return UNKNOWN
-
-
-def has_password(value: Any) -> bool:
-    """Return whether a plain value has a URL with a password, which a record omits just like a secret."""
-    return any(without_passwords(text) != text for text in texts_of(value, keys=True))
 
 
 def with_values(record: dict[str, Any], convert: Callable[[Any], Any]) -> dict[str, Any]:
@@ -135,41 +130,49 @@ def with_values(record: dict[str, Any], convert: Callable[[Any], Any]) -> dict[s
     }
 
 
-def without_secrets(
-    record: dict[str, Any], is_secret: Callable[[Any], bool] | None, sides: Iterable[str] = ("old", "new")
-) -> dict[str, Any]:
-    """Return a copy of a record that omits the values which have turned out to be secrets."""
-    return record | {
-        name: SECRET | ({"leased": True} if state.get("leased") else {})
-        for name in sides
-        if is_secret and (state := record[name]) and "value" in state and is_secret(state["value"])
-    }
+def omits_credentials(data: bytes) -> bool:
+    """Return whether an encoded record is in the format that has no credentials, and omits nothing as a secret."""
+    return data.startswith(b"fformat\x02", 1) and b"fsecret" not in data
 
 
-def was_secret(keyspace: Keyspace, key: str) -> bool:
-    """Return whether any record in a setting's history omits the new value as a secret."""
-    names = [name for name, record in _records_of(keyspace, key) if b"omitted" in value_of(record)]
-    return any((read_record(keyspace, name)["new"] or {}).get("omitted") == "secret" for name in names)
+def omissions(keyspace: Keyspace, key: str, *, only_with_secrets: bool) -> list[tuple[int, str | None]]:
+    """Return revisions at which a setting had a recorded value, oldest first, and why the history omits it, if it does.
 
-
-def may_omit(keyspace: Keyspace, key: str, revision: int) -> bool:
-    """Return False only if the record of a change omits no value. This does not decode the record."""
-    return b"omitted" in (keyspace.get_value(record_key(key, revision)) or b"")
-
-
-def recorded_values(keyspace: Keyspace, key: str) -> list[Any]:
-    """Return the values of a setting that its history does not omit."""
-    states = (read_record(keyspace, entry.key)["new"] or {} for entry in entries_of(keyspace, key))
-    return [state["value"] for state in states if "value" in state]
+    With ``only_with_secrets``, the list may be empty unless a value is omitted as a secret, which is faster.
+    """
+    records = {name: value_of(record) for name, record in _records_of(keyspace, key)}
+    if only_with_secrets and not any(b"fsecret" in record for record in records.values()):
+        return []
+    found: list[tuple[int, str | None]] = []
+    for entry in entries_of(keyspace, key):
+        old = new = _SOME_VALUE
+        if b"omitted" in records[entry.key]:
+            record = read_record(keyspace, entry.key)
+            old, new = record["old"], record["new"]
+        if old and (not found or old.get("omitted") == "secret"):  # otherwise, the previous record has it
+            found.append((entry.position - 1, old.get("omitted")))
+        if new:
+            found.append((entry.position, new.get("omitted")))
+    return found
 
 
 def entries_of(keyspace: Keyspace, key: str) -> list[Entry]:
     """Return the entries of a setting's history, oldest first."""
-    found = []
-    for name, record in _records_of(keyspace, key):
-        revision = int(name[-20:])
-        found.append(Entry(min(revision, mod_revision_of(record)), revision, name))
-    return sorted(found)
+    return sorted(_entry(keyspace, name, record) for name, record in _records_of(keyspace, key))
+
+
+def entry_of(keyspace: Keyspace, name: str) -> Entry:
+    """Return the entry of a record that exists."""
+    record = keyspace.get(name)
+    assert record is not None
+    return _entry(keyspace, name, record)
+
+
+def _entry(keyspace: Keyspace, name: str, record: Record) -> Entry:
+    revision, written = int(name[-20:]), mod_revision_of(record)
+    if b"fcopied" in value_of(record) and stored_record(keyspace, name).get("copied") is True:
+        _, written, *_ = unpack_record(record)  # it has been rewritten since it was copied
+    return Entry(min(revision, written), revision, name)
 
 
 def _records_of(keyspace: Keyspace, key: str) -> list[tuple[str, Record]]:
@@ -186,11 +189,15 @@ def _records_of(keyspace: Keyspace, key: str) -> list[tuple[str, Record]]:
 
 def read_record(keyspace: Keyspace, name: str) -> dict[str, Any]:
     """Return the record under a key. Anyone can write to that key, so parts that are not valid count as unknown."""
-    record, stored = keyspace.get(name), {}
+    return checked(stored_record(keyspace, name))
+
+
+def stored_record(keyspace: Keyspace, name: str) -> dict[str, Any]:
+    """Return the record under a key as it is stored, or an empty one if that is not a dict."""
     with contextlib.suppress(EncodingError):
-        if record is not None and type(value := decode_value(value_of(record))) is dict:
-            stored = value
-    return checked(stored)
+        if (data := keyspace.get_value(name)) is not None and type(value := decode_value(data)) is dict:
+            return value
+    return {}
 
 
 def checked(stored: dict[str, Any]) -> dict[str, Any]:

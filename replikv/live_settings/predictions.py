@@ -28,8 +28,8 @@ from typing import Any, Final
 from replikv.errors import EncodingError
 from replikv.live_settings import history
 from replikv.live_settings.binding import Values
-from replikv.live_settings.composition import Seen, Signature, as_stored, changed_with, evictions, put_step, states_of
-from replikv.live_settings.secrecy import IsSecret, always
+from replikv.live_settings.composition import Seen, Signature, as_stored, change_of, changed_with, evictions, put_step
+from replikv.live_settings.secrecy import Secrecy
 from replikv.live_settings.writes import leased_keys
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.ranges import KeyRange
@@ -52,7 +52,7 @@ def predict(
     payload: bytes,
     writes: Values,
     settings: Mapping[str, Seen],
-    secrecy: Callable[[str], IsSecret | None],
+    secrecy: Callable[[str], Secrecy],
     signature: Signature,
 ) -> Bracket | None:
     """Return the bracket for a command that makes either these writes or none, or None if it should not have one.
@@ -64,15 +64,13 @@ def predict(
         return None
     changes: dict[str, dict[str, Any]] = {}
     for key, seen in settings.items():
-        if (is_secret := secrecy(key)) not in (None, always):
-            return None  # that test depends on the value in the map
         if history.record_key(key, keyspace.revision + 1) in keyspace:
             return None  # it was copied from another cluster
-        if key in keyspace or writes[key] is not None:
-            old, new, is_change = states_of(seen, writes[key], key in leased, is_secret, is_created=key not in keyspace)
-            if is_change:
-                change = {"old": old, "new": new, "undoes": history.undone_in(writes.get(history.undo_key(key)))}
-                changes[key] = history.without_secrets(change, is_secret, ["old"])
+        if key not in keyspace and writes[key] is None:
+            continue
+        if change := change_of(seen, writes[key], key in leased, is_created=key not in keyspace):
+            change["undoes"] = history.undone_in(writes.get(history.undo_key(key)))
+            changes[key] = secrecy(key).recordable(change, keyspace.revision + 1, is_own=True)
     return _bracket(keyspace, writes, changes, signature) if changes else None
 
 

@@ -8,8 +8,8 @@ If no record appears within a second or two, the other processes write one witho
 lease, and a process that died between the change and its record. If no running process has bound the setting, the
 change is recorded at the next startup, without a time.
 
-A process without the settings class cannot tell which keys are settings, or which are secret. It remembers who made its
-recent writes, and adds the author to the records of those writes when they appear.
+A process without the settings class records nothing. It remembers who made its recent writes, and adds the author to
+the records of those writes when they appear.
 """
 
 import contextlib
@@ -26,19 +26,10 @@ from replikv.errors import OutcomeUnknownError, ReplikvError, UnavailableError
 from replikv.live_settings import history
 from replikv.live_settings.attribution import Attribution, this_process
 from replikv.live_settings.binding import Values
-from replikv.live_settings.composition import (
-    DEFERRED,
-    Seen,
-    Signature,
-    as_stored,
-    changed_with,
-    evictions,
-    put_step,
-    states_of,
-)
+from replikv.live_settings.composition import Seen, Signature, as_stored, change_of, changed_with, evictions, put_step
 from replikv.live_settings.history import RECORDS_MAX, entries_of, read_record, record_key
 from replikv.live_settings.predictions import predict
-from replikv.live_settings.secrecy import IsSecret
+from replikv.live_settings.secrecy import Secrecy
 from replikv.live_settings.writes import revision_made_by
 from replikv.machine.commands import Operation
 from replikv.machine.envelope import CommandKind
@@ -75,11 +66,12 @@ _HISTORY: Final = KeyRange(prefix=HISTORY_PREFIX)
 class Recorder:
     """Records the changes to bound settings on one replica, for one run of the cluster."""
 
-    def __init__(self, replicator: Replicator, secrecy: Callable[[str], IsSecret | None]) -> None:
+    def __init__(self, replicator: Replicator, secrecy: Callable[[str], Secrecy]) -> None:
         self._replicator = replicator
         self._secrecy = secrecy
         self._seen: dict[str, Seen] = {}
         # Maps each setting to its records that may be missing, by revision. There are at most RECORDS_MAX of each.
+        # They still have their secrets, which depend on the author and on the records before them.
         self._pending: dict[str, dict[int, dict[str, Any]]] = {}
         # Maps the revision of each recent write from this process, if a record may need it, to its origin and time.
         self._authors: dict[int, Signature] = {}
@@ -145,29 +137,28 @@ class Recorder:
         now = time.time() if key in self._seen and self._is_caught_up else None  # otherwise, it may be much older
         seen = self._seen[key] = self._seen.get(key) or self._last_recorded(keyspace, key)
         versions = [unpack_record(each) for each in _versions_since(keyspace, key, seen.revision)]
-        if not versions and seen.state is not None:  # its deletion has been compacted
+        if not versions and (seen.data or seen.recorded):  # its deletion has been compacted
             versions = [(None, 0, seen.revision + 1, 0, 0)]
         for data, _, revision, version, lease in reversed(versions):
             if revision <= seen.revision:
-                seen = self._seen[key] = Seen(seen.revision, seen.state, data if seen.state else None, lease)
+                if data is not None and (seen.data or seen.recorded):
+                    seen = self._seen[key] = Seen(seen.revision, data, lease)
                 continue
+            previous, seen = seen, Seen(revision, data, lease)
+            self._seen[key] = seen
             # A record that arrives along with its change leaves nothing to do, unless this process may have to sign it.
-            if is_done := (_is_signed if self._in_flight else _is_recorded)(keyspace, key, revision):
+            if (_is_signed if self._in_flight else _is_recorded)(keyspace, key, revision):
                 yield revision, None
-                if not history.may_omit(keyspace, key, revision):  # otherwise, the evidence of a secret may not last
-                    seen = self._seen[key] = Seen(revision, None if data is None else DEFERRED, data, lease)
-                    continue
-            old, new, is_change = states_of(seen, data, lease, self._secrecy(key), is_created=version == 1)
+                continue
             is_purged = any(not is_live(each) for each in keyspace.versions(record_key(key, revision), 1))
-            if is_change and not is_purged and not is_done:
+            if not is_purged and (change := change_of(previous, data, lease, is_created=version == 1)):
                 via, undoes = "lease" if data is None and lease else None, history.undone_by(keyspace, key, revision)
-                yield revision, {"time": now, "via": via, "old": old, "new": new, "undoes": undoes}
-            seen = self._seen[key] = Seen(revision, new, data)
+                yield revision, {"time": now, "via": via} | change | {"undoes": undoes}
 
     @staticmethod
     def _last_recorded(keyspace: Keyspace, key: str) -> Seen:
         for entry in entries_of(keyspace, key)[-1:]:
-            return Seen(entry.position, read_record(keyspace, entry.key)["new"])
+            return Seen(entry.position, None, recorded=read_record(keyspace, entry.key)["new"])
         return Seen(0, None)
 
     def _add(self, key: str, revision: int, record: dict[str, Any]) -> None:
@@ -267,10 +258,13 @@ class Recorder:
     # -- reading -------------------------------------------------------------------------------------------------------
 
     def records(self, key: str, limit: int = RECORDS_MAX) -> list[dict[str, Any]]:
-        """Return a setting's newest records, newest first, including those that have not been written yet."""
-        keyspace = self._replicator.replica.keyspace
+        """Return a setting's newest records, newest first, including those that have not been written yet.
+
+        They have no secrets, but those that 0.7.0 has just written may have credentials.
+        """
+        keyspace, secrecy = self._replicator.replica.keyspace, self._secrecy(key)
         found = {
-            (entry.position, entry.revision): read_record(keyspace, entry.key)
+            entry[:2]: secrecy.without_secrets(read_record(keyspace, entry.key), entry.position, secrecy.was_secret_at)
             for entry in entries_of(keyspace, key)[-limit:]
         }
         for revision in self._pending.get(key, ()):
@@ -280,10 +274,8 @@ class Recorder:
         return [{"key": key, "revision": place[1]} | found[place] for place in newest]
 
     def _record(self, key: str, revision: int) -> dict[str, Any]:
-        # Another process may have recorded a secret since the change was seen, but not for this process's own write.
-        sides = ["old"] if revision in self._authors else ["old", "new"]
-        pending = history.without_secrets(self._pending[key][revision], self._secrecy(key), sides)
-        return as_stored(pending, self._authors.get(revision))
+        record = self._secrecy(key).recordable(self._pending[key][revision], revision, is_own=revision in self._authors)
+        return as_stored(record, self._authors.get(revision))
 
     # -- writing -------------------------------------------------------------------------------------------------------
 

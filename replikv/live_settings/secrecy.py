@@ -1,111 +1,148 @@
-"""Decides which stored values must not be displayed.
+"""Decides which stored values must not be displayed or recorded, whether or not this process has bound their keys.
 
-A value is a secret if a bound class says so. It stays one after a rollback to a class without that field, because the
-setting's history records that it was a secret. If the class still has the field, the class decides, unless the value
-has parts that the class does not know.
+Every value of a key is a secret to a process whose class says so. Any other process goes by the map:
 
-The history omits a URL with a password in the same way as a secret, so for a value with such a URL, the record does not
-prove that there was a secret. These values are judged as follows:
+- A key becomes secret when a class *declares* it (``declarations.py``), or when its history omits a value as a secret,
+  which is the only trace that 0.7.0 leaves.
+- It stays secret until its history has a newer record that does not. Only a process that has an ordinary field there
+  writes such a record, and only for a value of its own that repeats nothing of the secret. The earlier values stay
+  secret, and a process that still declares the key rewrites the record (``upkeep.py``).
 
-- If the key has no field, a value that is nothing but the URL counts as a credential. Any other value stays hidden.
-- If the key has a field, a value with entries that the class would ignore stays hidden, even if those are harmless. If
-  the class keeps them as extras, or expects a different type, the value is shown, even if it contains a secret.
+Invariant: a value that was written while its key was secret, other than by such a process, is never recorded.
 """
 
-import contextlib
-import re
-import typing
-from collections.abc import Callable, Mapping
+import math
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from replikv.errors import EncodingError
-from replikv.introspection.fields import types_in
-from replikv.live_settings.binding import BoundField
+from replikv.live_settings import history
+from replikv.live_settings.credentials import Credentials
+from replikv.live_settings.declarations import declarations_above
 from replikv.live_settings.effective import LAST_VALID_PREFIX
-from replikv.live_settings.history import has_password, recorded_values, setting_of, was_secret
+from replikv.live_settings.history import CREDENTIAL, SECRET, setting_of, with_values
 from replikv.live_settings.index import BindingIndex
 from replikv.live_settings.objects import same
-from replikv.live_settings.unknown_entries import may_have_fields
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.reserved_keys import RESERVED_PREFIX
-from replikv.machine.values import decode_value
+from replikv.masking import SHORT_CHARACTERS_MAX, texts_of, without_passwords
 
-__all__ = ["IsSecret", "always", "secrecy_of", "subject_of"]
+__all__ = ["Secrecy", "has_password", "secrecy_of", "subject_of"]
 
 GATEWAY_TEXTS: Final = RESERVED_PREFIX + "json/"
 """The prefix under which the etcd gateway may store a second copy of a key's value (see ``etcd/values.py``)."""
 
-_LONE_URL: Final = re.compile(r"[\w+.-]+://[^\s;]+")
+_BY_NAME: Final = Credentials("", {}, ())
+"""Judges a setting that has a history but no declaration, because only 0.7.0 has bound it."""
 
-type IsSecret = Callable[[Any], bool]
-"""Returns whether one plain value of a particular key is or contains a secret. It can be called in any thread."""
-
-
-def always(_: Any) -> bool:
-    """The :data:`IsSecret` of a key whose every value is a secret."""
-    return True
+type State = dict[str, Any] | None
 
 
-def secrecy_of(index: BindingIndex, keyspace: Keyspace, key: str, is_refused: Callable[[str], bool]) -> IsSecret | None:
-    """Return the test for a key's values, or None if none of them is a secret.
+class Secrecy(NamedTuple):
+    """What is known about the secrets and credentials of one key. Its methods can be called in any thread."""
 
-    ``is_refused`` says whether a class rejects the value that a key has now.
-    """
-    subject = subject_of(key)
-    if not (bindings := index.above(subject)):
-        return None
-    if any(binding.hides(subject) for binding in bindings):
-        return always
-    if not was_secret(keyspace, subject):
-        return None
-    fields = [binding.fields[subject] for binding in bindings if subject in binding.fields]
-    if subject != key:  # a copy has a form of its own, so its value cannot be examined
-        may_be_secret = not fields or any(may_have_fields(one.field.annotation) for one in fields)
-        return always if may_be_secret or is_refused(subject) else None
-    data = keyspace.get_value(key)
-    is_secret = partial(_is_foreign_secret, fields, recorded_values(keyspace, key), data if is_refused(key) else None)
-    with contextlib.suppress(EncodingError):
-        if fields or (data is not None and not is_secret(decode_value(data))):
-            return is_secret
-    return always
+    key: str
+    credentials: Sequence[Credentials] = ()
+    periods: Sequence[tuple[int, bool]] = ()
+    """The revisions from which the key's values are or are not secrets, oldest first. Empty if none ever was."""
+    is_own_secret: bool = False
+    """Whether a class in this process declares the key to be a secret."""
+    is_declared: bool = False
+    """Whether any class has done so."""
+
+    def hides(self, revision: float = math.inf) -> bool:
+        """Return whether the value that the key had at a revision, by default the latest one, must not be shown."""
+        return bool(self.periods) and (self.periods[-1][1] or self.was_secret_at(revision))
+
+    def was_secret_at(self, revision: float) -> bool:
+        """Like :meth:`hides`, but false for a value that the history shows, even if the key is secret now."""
+        return next((is_secret for since, is_secret in reversed(self.periods) if since <= revision), bool(self.periods))
+
+    def masked(self, value: Any) -> Any:
+        """Return a plain value with placeholders for its credentials."""
+        if self.credentials and (setting := setting_of(self.key)):
+            return with_values(value, partial(self._masked, setting)) if type(value) is dict else value
+        return self._masked(subject_of(self.key), value) if self.credentials else value
+
+    def _masked(self, key: str, value: Any) -> Any:
+        for each in self.credentials:
+            value = each.masked(key, value)
+        return value
+
+    def recordable(self, change: dict[str, Any], revision: int, *, is_own: bool) -> dict[str, Any]:
+        """Return the record of a change without secrets or credentials. ``is_own`` says that this process made it."""
+        record = self.without_secrets(change, revision, self.hides)
+        if is_own and not self.is_own_secret and self.hides(revision) and not _repeats(change["old"], change["new"]):
+            record["new"] = change["new"]
+        return self.without_credentials(record)
+
+    @staticmethod
+    def without_secrets(record: dict[str, Any], revision: int, hides: Callable[[int], bool]) -> dict[str, Any]:
+        """Return a copy of the record of a change at a revision that omits the values for which ``hides`` is true."""
+        sides = {"old": revision - 1, "new": revision}
+        return record | {side: _omitted(record[side], SECRET) for side, at in sides.items() if hides(at)}
+
+    def without_credentials(self, record: dict[str, Any]) -> dict[str, Any]:
+        """Return a copy of a record that omits each value that is or contains a credential."""
+        return record | {
+            side: _omitted(state, CREDENTIAL)
+            for side in ("old", "new")
+            if (state := record[side]) and "value" in state and self._has_credential(state["value"])
+        }
+
+    def _has_credential(self, value: Any) -> bool:
+        return any(each.found(self.key, value) for each in self.credentials) or has_password(value)
 
 
-def _is_foreign_secret(fields: list[BoundField], recorded: list[Any], refused: bytes | None, value: Any) -> bool:
-    """Return whether the history omits a value for a reason that these fields do not account for.
+def _omitted(state: State, reason: dict[str, str]) -> State:
+    return state and reason | ({"leased": True} if state.get("leased") else {})
 
-    ``refused`` is the key's current value, if a class rejects it.
-    """
-    try:
-        if value is None or any(same(value, each) for each in recorded):
-            return False
-        if not fields:
-            return not (type(value) is str and _LONE_URL.fullmatch(value) and has_password(value))
-        entries = [list(one.unknown_entries(value)) for one in fields]
-        if all(any(not entry.is_extra for entry in each) for each in entries):
-            return True
-        is_for_other_type = (refused is not None and same(value, decode_value(refused))) or (
-            _has_dict(value) and not any(_takes_dict(one.field.annotation) for one in fields)
-        )
-        return (is_for_other_type or all(entries)) and not has_password(value)
-    except Exception:  # for example, the value is too deep to examine; this also runs as changes are applied
+
+def _repeats(old: State, new: State) -> bool:
+    """Return False only if the new value has none of the texts of the old one, as it would after an edit."""
+    if old is None or new is None:
+        return False
+    if "value" not in old or "value" not in new or same(old["value"], new["value"]):
         return True
+    texts = set(texts_of(new["value"], keys=True))
+    joined = "\0".join(texts)
+    return any(
+        text in joined if len(text) > SHORT_CHARACTERS_MAX else text in texts for text in set(texts_of(old["value"]))
+    )
 
 
-def _has_dict(value: Any) -> bool:
-    return type(value) is dict or (type(value) is list and any(map(_has_dict, value)))
+def has_password(value: Any) -> bool:
+    """Return whether a plain value has a URL with a password."""
+    return any(without_passwords(text) != text for text in texts_of(value, keys=True))
 
 
-def _takes_dict(annotation: Any) -> bool:
-    """Return False if a type consists of nothing but lists and single values."""
-    for each in types_in(annotation):
-        kind = typing.get_origin(each) or each
-        is_untyped = kind in (Any, object) or (kind in (list, tuple) and not typing.get_args(each))
-        if is_untyped or not isinstance(kind, type) or issubclass(kind, Mapping):
-            return True
-    return may_have_fields(annotation)
+def secrecy_of(index: BindingIndex, keyspace: Keyspace, key: str) -> Secrecy:
+    """Combine what this process's classes and the map say about a key, or about the setting that it is a copy of."""
+    subject = subject_of(key)
+    bindings = index.above(subject)
+    credentials = [each.credentials for each in bindings]
+    if any(each.hides(subject) for each in bindings):
+        return Secrecy(key, credentials, [(0, True)], is_own_secret=True, is_declared=True)
+    declarations = list(declarations_above(keyspace, subject))
+    # A class knows best whether its own field is a credential.
+    known = {each.prefix for each in bindings if subject in each.fields}
+    declared = {each.prefix: each.credentials for each in declarations if each.prefix not in known}
+    credentials = [each.credentials for each in bindings if each.prefix not in declared] + [*declared.values()]
+    is_declared = any(each.hides(subject) for each in declarations)
+    reasons = history.omissions(keyspace, subject, only_with_secrets=not is_declared)
+    if not credentials and (setting_of(key) or history.entries_of(keyspace, subject)):
+        credentials = [_BY_NAME]
+    periods = [(revision, reason == "secret") for revision, reason in reasons if reason != "unknown"]
+    if is_declared or any(is_secret for _, is_secret in periods):
+        # The revision of a copy says nothing about that of its value.
+        periods = [(0, True), *(periods if subject == key else ())]
+    else:
+        periods = []
+    return Secrecy(key, credentials, periods, is_declared=is_declared)
 
 
 def subject_of(key: str) -> str:
     """Return the key whose value an internal key holds a copy of, or else the key itself."""
+    if RESERVED_PREFIX not in key:
+        return key
     return setting_of(key) or key.replace(GATEWAY_TEXTS, "", 1).removeprefix(LAST_VALID_PREFIX)

@@ -5,6 +5,7 @@ from typing import Final
 from replikv.machine.ranges import KeyRange
 
 __all__ = [
+    "DECLARATIONS_PREFIX",
     "DRAINS_PREFIX",
     "HISTORY_PREFIX",
     "LIMITS_PREFIX",
@@ -25,6 +26,9 @@ RESERVED_END: Final = "_replikv0"
 
 HISTORY_PREFIX: Final = RESERVED_PREFIX + "history/"
 """The prefix of the history of settings (see ``live_settings/history.py``)."""
+
+DECLARATIONS_PREFIX: Final = RESERVED_PREFIX + "secrets/"
+"""The prefix of the lists of secret settings (see ``live_settings/declarations.py``)."""
 
 DRAINS_PREFIX: Final = RESERVED_PREFIX + "drained/"
 """The prefix of the records of drained endpoints (see ``services/drains.py``)."""

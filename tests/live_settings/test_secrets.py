@@ -79,7 +79,7 @@ def test_a_type_is_secret_if_it_may_contain_a_secret(annotation):
     """A type that cannot be resolved is also treated as secret."""
     cluster = Cluster("a")
     cluster.bind("s/", dataclasses.make_dataclass("Shop", [("x", annotation, None)])())
-    assert (annotation in SECRET) == cluster._runner.registrations.bindings.hides("s/x")
+    assert (annotation in SECRET) == cluster._runner.registrations.bindings.secrecy("s/x").hides()
 
 
 def refuse_short(tokens):

@@ -10,7 +10,8 @@ from replikv.live_settings.attribution import Attribution, attributed
 from replikv.live_settings.binding import Binding
 from replikv.live_settings.effective import EffectiveValues
 from replikv.live_settings.findings import value_findings
-from replikv.live_settings.history import was_secret
+from replikv.live_settings.index import BindingIndex
+from replikv.live_settings.secrecy import secrecy_of
 from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.masking import redact
 
@@ -70,7 +71,11 @@ def _value_problems(effective: EffectiveValues, source: Source) -> Iterator[Prob
     binding = effective.binding
     stored = {key: one.plain for key in binding.paths if (one := effective.stored(key)) is not None}
     # The new class may not know that a value is a secret, and its validators may quote it.
-    secrets = {key: value for key, value in stored.items() if key in source.secrets or was_secret(source.keyspace, key)}
+    secrets = {
+        key: value
+        for key, value in stored.items()
+        if key in source.secrets or secrecy_of(BindingIndex(), source.keyspace, key).periods
+    }
     for kind, key, reason in value_findings(effective):
         if kind != "rejected":
             own = [stored.get(key)] if key in source.secrets else []  # even the names in it may be secret

@@ -20,8 +20,12 @@ import trio
 
 from replikv.errors import ClusterClosedError, InternalError, StorageError, UnavailableError
 from replikv.machine.custom import MachineSnapshotError
+from replikv.machine.keyspace import Keyspace
 from replikv.machine.opaque import OpaqueMachine
+from replikv.machine.ranges import KeyRange
+from replikv.machine.record import unpack_record
 from replikv.machine.replica import Replica
+from replikv.machine.reserved_keys import DECLARATIONS_PREFIX
 from replikv.peer.membership.announcements import BACKUP_FAILED, Announcements
 from replikv.peer.runtime import Runtime
 from replikv.peer.snapshots.backup import back_up
@@ -144,10 +148,10 @@ class ContinuousBackup:
     def _position(self) -> int:
         """Return the replica's current position, which is the position that a new backup would have.
 
-        Return 0 if nothing was ever written, which prevents an empty cluster from being backed up.
+        Return 0 if nobody has written anything, which prevents an empty cluster from being backed up.
         """
         replica = self._runtime().replica
-        return replica.position if replica.keyspace.revision or replica.has_custom_state else 0
+        return replica.position if replica.has_custom_state or _has_had_data(replica.keyspace) else 0
 
     def _interval_s(self) -> float:
         runtime = self._runtime()
@@ -348,3 +352,12 @@ def _next_batch(chunks: Iterator[bytes]) -> list[bytes]:
 
 def _shortened(reason: str) -> str:
     return reason.encode(errors="replace")[:REASON_CHARACTERS_MAX].decode(errors="ignore")
+
+
+def _has_had_data(keyspace: Keyspace) -> bool:
+    """Return False only if every revision so far has declared settings, which processes do as soon as they start."""
+    declarations = KeyRange(prefix=DECLARATIONS_PREFIX)
+    if keyspace.count(declarations) < keyspace.count(KeyRange()):
+        return True
+    records = filter(None, map(keyspace.get, keyspace.iterate_keys(declarations)))
+    return len({revision for record in records for revision in unpack_record(record)[1:3]}) < keyspace.revision
