@@ -39,6 +39,7 @@ class Exit(enum.IntEnum):
     NO_PEER = 6
     UNAVAILABLE = 7
     OUTCOME_UNKNOWN = 8
+    MASKED = 9
     INTERRUPTED = 130
     CLOSED_PIPE = 141
 

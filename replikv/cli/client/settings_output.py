@@ -50,7 +50,7 @@ _BOUNDS: Final = {
     "pattern": "matching {}",
 }
 
-_OMISSIONS: Final = {"secret": "(secret)", "too large": "(too large to record)"}
+_OMISSIONS: Final = {"secret": "(secret)", "credential": "(credential)", "too large": "(too large to record)"}
 
 
 def write_settings(rows: Sequence[Row]) -> None:

@@ -34,4 +34,6 @@ class RedactingExportReader(ExportReader):
 
     def _parsed(self, line: str) -> dict[str, Any]:
         self._last = super()._parsed(line)
+        if self._last.get("masked") or self._last.get("secret"):  # a line from 'replikv ls --json'
+            raise self._error("the value is masked; remove this line, or take the values from 'replikv export'")
         return self._last
