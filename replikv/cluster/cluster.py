@@ -117,12 +117,16 @@ class Cluster(ClusterBase):
         machine: Your own state machine, replicated alongside the map.
         settings: The settings for this peer.
         secret: A secret of at least 16 bytes, shared only among the cluster's peers. Defaults to the ``REPLIKV_SECRET``
-            environment variable. Without a secret, any process that can reach this peer can join the cluster. Applies
+            environment variable. Without a secret or TLS, the peer refuses to listen anywhere but on loopback. Applies
             only to the default transport; pass the secret to a custom transport directly, as in
             ``TcpTransport(secret=..., tls=...)``.
+        no_auth: Whether to admit peers that have no secret, as when a service mesh authenticates them. Defaults to the
+            ``REPLIKV_NO_AUTH`` environment variable. Together with a secret, it lets a running cluster get that secret
+            in rolling restarts. Like ``secret``, it applies only to the default transport. See docs/security.md.
 
     Raises:
-        ConfigurationError: The arguments conflict with each other or, at startup, with the data on disk.
+        ConfigurationError: The arguments conflict with each other or, at startup, with the data on disk. Also raised
+            at startup if other hosts could reach a peer that has no secret, TLS or ``no_auth``.
     """
 
     def __init__(
@@ -143,6 +147,7 @@ class Cluster(ClusterBase):
         machine: StateMachine | None = None,
         settings: Settings | None = None,
         secret: str | bytes | Sequence[str | bytes] | None = None,
+        no_auth: bool | None = None,
     ) -> None:
         if join is True and not (members and isinstance(members, Mapping)):
             raise ConfigurationError(
@@ -166,6 +171,7 @@ class Cluster(ClusterBase):
             machine=machine,
             settings=settings if settings is not None else Settings(),
             secret=secret,
+            no_auth=no_auth,
         )
         super().__init__(partial(Runner, config, self, new_host))
         created(self)
@@ -189,14 +195,15 @@ class Cluster(ClusterBase):
         machine: StateMachine | None = None,
         settings: Settings | None = None,
         secret: str | bytes | Sequence[str | bytes] | None = None,
+        no_auth: bool | None = None,
         lazy: bool = False,
     ) -> Self:
         """Create a cluster for any number of worker processes, configured from ``REPLIKV_*`` environment variables.
 
         The variables are REPLIKV_NODE (which defaults to the hostname), REPLIKV_MEMBERS, REPLIKV_JOIN, REPLIKV_ADDRESS,
         REPLIKV_LISTEN, REPLIKV_EXPECT, REPLIKV_DATA_DIR, REPLIKV_EPHEMERAL, REPLIKV_BACKUP, REPLIKV_SECRET,
-        REPLIKV_LEARNER (which applies if ``learner`` is false), REPLIKV_ZONE (if ``settings.zone`` is empty) and the
-        TLS variables of :class:`TcpTransport` (which a single-host cluster ignores).
+        REPLIKV_LEARNER (which applies if ``learner`` is false), REPLIKV_ZONE (if ``settings.zone`` is empty), and
+        REPLIKV_NO_AUTH and the TLS variables of :class:`TcpTransport` (which a single-host cluster ignores).
         Explicit arguments take precedence, and have the same meaning as for :class:`Cluster`. If no address is set,
         processes that share a data directory form a single-host cluster, even from separate containers. The default
         directory is the nearest ``.replikv`` up to the project root (marked by ``.git`` or ``pyproject.toml``), or a
@@ -219,6 +226,7 @@ class Cluster(ClusterBase):
             join=join,
             data_dir=data_dir,
             secret=secret,
+            no_auth=no_auth,
             expect=expect,
             learner=learner or None,
             ephemeral=ephemeral,

@@ -41,6 +41,7 @@ class ClusterConfig:
     transport: Transport | None = None
     machine: StateMachine | None = None
     secret: str | bytes | Sequence[str | bytes] | None = dataclasses.field(default=None, repr=False)
+    no_auth: bool | None = None
     tls_variables: TlsVariables | None = dataclasses.field(default_factory=TlsVariables.read, compare=False)
     """The TLS files of the default transport. A process's peers share the object, and thus the last good files."""
     host_id: str = ""
@@ -58,17 +59,23 @@ class ClusterConfig:
 
     def __post_init__(self) -> None:
         self._check_types(self.ephemeral, self.settings, self.members, self.data_dir, self.machine)
-        if self.secret is not None and self.transport is not None:
-            raise ConfigurationError(
-                "secret= and transport= cannot be combined; pass the secret to the transport, as in"
-                " transport=TcpTransport(secret=...)"
-            )
+        for name, value in (("secret", self.secret), ("no_auth", self.no_auth)):
+            if value is not None and self.transport is not None:
+                raise ConfigurationError(
+                    f"{name}= and transport= cannot be combined; pass it to the transport, as in"
+                    f" transport=TcpTransport({name}=...)"
+                )
         self._check_addresses()
 
     @property
     def is_ephemeral(self) -> bool:
         """The value of ``ephemeral``, with its default applied."""
         return self.expect is not None and self.data_dir is None if self.ephemeral is None else self.ephemeral
+
+    @property
+    def own_address(self) -> str | None:
+        """The address that other peers dial, unless only the data directory has it."""
+        return self.address or (self.members or {}).get(self.node_id or "")
 
     @staticmethod
     def _check_types(ephemeral: object, settings: object, members: object, data_dir: object, machine: object) -> None:

@@ -112,8 +112,8 @@ VARIABLES: Final[Mapping[str, tuple[str, Callable[..., object]]]] = {
     "BACKUP": ("backup", BackupLocation),
 }
 """Maps each environment variable (without the ``REPLIKV_`` prefix) to the Cluster argument that it sets and the
-function that parses it. REPLIKV_SECRET, REPLIKV_JOBS and the TLS variables are not listed, because they apply to every
-Cluster. Nor is REPLIKV_ZONE, which sets a field of ``settings``."""
+function that parses it. REPLIKV_SECRET, REPLIKV_NO_AUTH, REPLIKV_JOBS and the TLS variables are not listed, because
+they apply to every Cluster. Nor is REPLIKV_ZONE, which sets a field of ``settings``."""
 
 
 def with_zone_from_env(settings: Settings) -> Settings:

@@ -28,7 +28,7 @@ EPHEMERAL_PORTS: Final = range(49152, 65536)
 
 def guest_config(config: ClusterConfig) -> ClusterConfig | None:
     """Return the configuration for a guest of this cluster, or None if the cluster has no address. Blocks."""
-    address = config.address or (config.members or {}).get(config.node_id or "")
+    address = config.own_address
     if not address:
         return None
     listen, suffix = config.listen or address, f".guest-{secrets.token_hex(3)}"

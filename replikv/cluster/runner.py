@@ -240,6 +240,8 @@ class Runner:
     async def _run_member(self, task_status: trio.TaskStatus[None]) -> None:
         """Run the peer that the configuration describes."""
         data_dir = self.data_dir
+        if not self.is_host:
+            await self.startup.check_protection()
         if data_dir is not None and not self.is_host:
             if (owner := worker_owner()) is not None:
                 await run_in_thread(create_for_workers, data_dir, owner)
@@ -267,7 +269,9 @@ class Runner:
             in_use = self.data_dir if isinstance(refusal, DataDirInUseError) else None
             socket = None if in_use is None else control_path(in_use, self._settings.control_socket)
             self.host_snapshots = HostSnapshots(None, socket, self._settings)
-            run = partial(self._open_and_run, Startup(guest), started, must_exist=True)
+            startup = Startup(guest)
+            await startup.check_protection()
+            run = partial(self._open_and_run, startup, started, must_exist=True)
             try:
                 await run_guest(run, lambda: self.peer)
             except NoClusterError as exc:

@@ -9,8 +9,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+import trio
+
 from replikv.cluster.config import ClusterConfig
-from replikv.errors import ConfigurationError
+from replikv.errors import ConfigurationError, StorageError
 from replikv.peer.bootstrap.enrollment import NoClusterError
 from replikv.peer.config import Hooks, Joining, PeerConfig
 from replikv.peer.membership.admission import cluster_id_of
@@ -27,8 +29,12 @@ from replikv.raft.membership import Membership
 from replikv.storage.base import Identity, Storage, StorageFullError
 from replikv.storage.lease_notes import LeaseNotes
 from replikv.storage.memory import VolatileStorage
+from replikv.storage.meta import read_meta
+from replikv.transport.addresses import parse_address
+from replikv.transport.dialing import Dialer
 from replikv.transport.memory import MemoryTransport
-from replikv.transport.tcp import TcpTransport
+from replikv.transport.protection import refuse_if_exposed
+from replikv.transport.tcp import TcpTransport, needs_loopback
 
 __all__ = ["Startup"]
 
@@ -57,7 +63,9 @@ class Startup:
         """None for an in-memory peer. It is resolved now, because the application may change its working directory."""
         self._transport = config.transport
         # Created now, so that an invalid secret raises immediately.
-        self._tcp = TcpTransport(secret=config.secret, tls=config.tls_variables) if config.transport is None else None
+        self._tcp: TcpTransport | None = None
+        if config.transport is None:
+            self._tcp = TcpTransport(secret=config.secret, tls=config.tls_variables, no_auth=config.no_auth)
         self._has_started = False
         self._host_peer = host
         self._seen_by_worker = seen_by_worker
@@ -103,6 +111,25 @@ class Startup:
             data_dir=str(self.data_dir),
             reason=f"it resolved to {own} when the Cluster was created, but {other} has data; use an absolute path",
         )
+
+    async def check_protection(self) -> None:
+        """Raise ConfigurationError if other hosts could reach a peer that has no credentials. Writes nothing.
+
+        The transport refuses such an address too, but by then the peer has opened its data directory, and may have
+        joined the cluster. That is left to happen only for a host name that does not resolve yet.
+        """
+        config, transport = self._config, self._transport or self._tcp
+        if config.single_host or not (isinstance(transport, TcpTransport) and needs_loopback(transport)):
+            return
+        listens = [config.listen or config.own_address]
+        if not config.listen and self.data_dir and (identity := await run_in_thread(_stored_identity, self.data_dir)):
+            _, stored = self._addresses(identity)
+            listens = [*listens, stored] if config.workers else [stored]  # a worker's own peer stores nothing
+        for listen in filter(None, dict.fromkeys(listens)):
+            address = parse_address(listen, listening=True)
+            with contextlib.suppress(OSError), trio.move_on_after(config.settings.connect_timeout_s):
+                resolved = await Dialer().look_up(*address, trio.socket.AI_PASSIVE)
+                refuse_if_exposed(address, (str(sockaddr[0]) for *_, sockaddr in resolved))
 
     async def open_storage(self, *, must_exist: bool) -> Storage:
         """Open the storage. New storage is initialized, unless this peer has to join an existing cluster.
@@ -212,11 +239,15 @@ class Startup:
                 " omit members to continue with the membership on disk"
             )
 
-    def _move(self, storage: Storage, identity: Identity) -> None:
-        """Record this peer's new address, if it changed. The other members learn it from the handshake."""
+    def _addresses(self, identity: Identity) -> tuple[str, str]:
+        """Return the address to advertise and the one to bind, for a peer that has started before."""
         address = self._config.address or (self._config.members or {}).get(identity.node_id) or identity.address
         # Without ``listen=``, a peer binds its advertised address.
-        listen = self._config.listen or (address if identity.listen == identity.address else identity.listen)
+        return address, self._config.listen or (address if identity.listen == identity.address else identity.listen)
+
+    def _move(self, storage: Storage, identity: Identity) -> None:
+        """Record this peer's new address, if it changed. The other members learn it from the handshake."""
+        address, listen = self._addresses(identity)
         if (address, listen) != (identity.address, identity.listen):
             try:
                 storage.move(address, listen)
@@ -299,6 +330,13 @@ class Startup:
                 f"join={list(self._config.join)} contains only this peer; list the addresses of other members"
             )
         return Joining(self._config.node_id, address, self._config.listen or address, members, self._config.learner)
+
+
+def _stored_identity(directory: Path) -> Identity | None:
+    """Return the identity in a data directory, if it is readable. Opening the directory reports any problem. Blocks."""
+    with contextlib.suppress(OSError, StorageError), _warning_if_slow(directory):
+        return read_meta(SYSTEM.get().filesystem(), directory)
+    return None
 
 
 @contextlib.contextmanager

@@ -41,7 +41,8 @@ def for_single_host(config: ClusterConfig, node_id: str, address: str, secret: s
     own_secret = secret if config.secret is None and config.transport is None else config.secret
     address = config.address or address
     listen = config.listen or address  # overrides a listen address that an earlier configuration has stored
-    return replace(config, node_id=config.node_id or node_id, address=address, listen=listen, secret=own_secret)
+    node_id = config.node_id or node_id
+    return replace(config, node_id=node_id, address=address, listen=listen, secret=own_secret, no_auth=None)
 
 
 def for_host(config: ClusterConfig, data_dir: Path | None) -> ClusterConfig:

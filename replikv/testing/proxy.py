@@ -450,7 +450,7 @@ class RoutedTransport(TcpTransport):
 
     Args:
         routes: maps each advertised address to the address to dial instead.
-        secret: see :class:`~replikv.TcpTransport`, which also describes ``tls`` and ``tls_names``.
+        secret: see :class:`~replikv.TcpTransport`, which also describes ``tls``, ``tls_names`` and ``no_auth``.
     """
 
     def __init__(
@@ -460,8 +460,9 @@ class RoutedTransport(TcpTransport):
         secret: str | bytes | Sequence[str | bytes] | None = None,
         tls: TlsFiles | ssl.SSLContext | tuple[ssl.SSLContext, ssl.SSLContext] | None = None,
         tls_names: bool = False,
+        no_auth: bool | None = None,
     ) -> None:
-        super().__init__(secret=secret, tls=tls, tls_names=tls_names)
+        super().__init__(secret=secret, tls=tls, tls_names=tls_names, no_auth=no_auth)
         self._routes = routes
         self._dials_unrouted = False
 

@@ -103,7 +103,10 @@ def tag(secret: bytes, label: Label, transcript: bytes, reason: str = "") -> byt
 
 
 class SharedSecret:
-    """A cluster's shared secret, or several secrets during rotation."""
+    """A cluster's shared secret, or several secrets during rotation.
+
+    A line ending at the end of a secret makes no difference, because a secret that is read from a file usually has one.
+    """
 
     def __init__(self, secret: str | bytes | Sequence[str | bytes]) -> None:
         """Validate the secrets. Raises ConfigurationError if a secret is too short or has the wrong type."""
@@ -114,7 +117,14 @@ class SharedSecret:
             raise ConfigurationError(
                 f"secret= has {len(alternatives)} secrets: pass one, or up to {SECRETS_MAX} during rotation"
             )
-        self._secrets = tuple(map(_as_bytes, alternatives))
+        given = [_as_bytes(each) for each in alternatives]
+        # Random bytes can end in a line ending by chance. A secret that would be too short without it keeps it.
+        bare = [short for each in given if len(short := each.rstrip(b"\r\n")) >= SECRET_BYTES_MIN]
+        # 0.7.0 knows a secret only as it was given, so that spelling comes first.
+        self._offered = tuple(dict.fromkeys(given + bare))[:SECRETS_MAX]
+        # A responder with several secrets may have no room for the bare spellings, so the others are recognized too.
+        self._secrets = tuple(dict.fromkeys(given + [each + end for end in (b"", b"\n", b"\r\n") for each in bare]))
+        self._count = len(given)
 
     @classmethod
     def from_environment(cls) -> SharedSecret | None:
@@ -136,11 +146,11 @@ class SharedSecret:
             raise ConfigurationError(f"{SECRET_VARIABLE}: {exc}") from exc
 
     def __repr__(self) -> str:
-        return f"<{len(self._secrets)} shared secrets>"
+        return f"<{self._count} shared secrets>"
 
     def proofs(self, transcript: bytes) -> bytes:
-        """Return the responder's concatenated proofs, one for each secret that it accepts."""
-        return b"".join(tag(secret, Label.RESPONDER, transcript) for secret in self._secrets)
+        """Return the responder's concatenated proofs, one for each secret and, if they fit, for its bare spelling."""
+        return b"".join(tag(secret, Label.RESPONDER, transcript) for secret in self._offered)
 
     def shared(self, transcript: bytes, proofs: bytes) -> bytes | None:
         """Return the first of our secrets for which the responder sent a valid proof, or None."""

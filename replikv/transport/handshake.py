@@ -12,7 +12,7 @@ From step 2 on, either side may send a ``refusal`` instead, which terminates the
 Without a secret, nonces and proofs are empty. With a secret (see ``authentication.py``), the responder also sends its
 own ``proof`` right after the challenge. Each side thus authenticates the other before deciding whether to admit it, and
 can trust its hello and any refusal. Authentication is not negotiated: a peer with a secret never accepts a peer without
-one.
+one, unless its operator has made the secret optional with ``no_auth``.
 
 No other module sees data from a peer that has not been admitted. See ``docs/format.md`` for the layout.
 """
@@ -233,6 +233,8 @@ class Handshake(abc.ABC):
         self.unauthenticated = False
         """Whether the handshake ended with an authentication failure or with a refusal from an unauthenticated peer. In
         either case, ``refusal`` cannot be trusted and must not be acted on."""
+        self.remote_has_no_secret = False
+        """Whether the remote peer's refusal says that it has no secret. Anyone on the network can forge that."""
         self.established = False
         self.keys: tuple[bytes, bytes] | None = None
         """The MAC keys for outgoing and incoming frames, or None if there is no secret."""
@@ -257,6 +259,7 @@ class Handshake(abc.ABC):
 
     def _on_refusal(self, fields: dict[str, Any]) -> None:
         self.refusal = _reason(fields)
+        self.remote_has_no_secret = fields.get("auth") == AUTH_NONE
         self.unauthenticated = fields.get("auth", self._auth) != self._auth
         if self._secrets is not None:
             text, proof = _field(fields, "reason", str), fields.get("proof")
@@ -407,16 +410,23 @@ class Responder(Handshake):
     """The accepting side of the handshake.
 
     Once the dialer is authenticated, the ``admit`` callback decides whether to accept the connection, based on the
-    dialer's hello and the connection's purpose.
+    dialer's hello and the connection's purpose. With ``no_auth``, a dialer that has no secret is answered as if this
+    side had none either.
     """
 
     _our_refusal_label = Label.RESPONDER_REFUSES
     _their_refusal_label = Label.DIALER_REFUSES
 
     def __init__(
-        self, hello: Hello, admit: Callable[[Hello, str], str | None], secret: SharedSecret | None = None
+        self,
+        hello: Hello,
+        admit: Callable[[Hello, str], str | None],
+        secret: SharedSecret | None = None,
+        *,
+        no_auth: bool = False,
     ) -> None:
         super().__init__(hello, secret)
+        self._no_auth = no_auth
         self._admit = admit
 
     def start(self) -> bytes:
@@ -456,6 +466,8 @@ class Responder(Handshake):
         fields = self._expect(body, "hello")
         if fields is None:
             return b""
+        if self._no_auth and fields.get("auth") == AUTH_NONE:
+            self._secrets, self._auth, self._nonce = None, AUTH_NONE, b""
         reason = self._negotiate(fields)
         if reason is not None:
             return self._refuse(reason)

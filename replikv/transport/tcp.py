@@ -19,7 +19,7 @@ from replikv.settings import Settings
 from replikv.transport.addresses import Address, is_ip_address, parse_address
 from replikv.transport.authentication import SharedSecret
 from replikv.transport.base import ORIGIN, Channel, Hello, Receiver
-from replikv.transport.binding import is_exposed, listen_failure, may_succeed_later, open_listeners
+from replikv.transport.binding import listen_failure, may_succeed_later, open_listeners
 from replikv.transport.connection import (
     Connection,
     ConnectionLostError,
@@ -31,12 +31,19 @@ from replikv.transport.dialing import Dialer
 from replikv.transport.handshake import CALL, CHANNEL, FRAMES, Initiator, Responder
 from replikv.transport.links import Backoff, Link, LinkedTransport, admit_expected, admit_non_member
 from replikv.transport.outbox import Outbox
+from replikv.transport.protection import (
+    OPTIONAL_SECRET,
+    check_hostname_variable,
+    refuse_if_exposed,
+    resolve_no_auth,
+    variable_requires_names,
+)
 from replikv.transport.renewal import RenewalWatch
 from replikv.transport.tls import TlsContexts
 from replikv.transport.tls_files import TlsFiles, TlsVariables
 from replikv.transport.wire import PeerConnectionError, RefusedError, UnauthenticatedError
 
-__all__ = ["TcpTransport", "adapt_to_single_host"]
+__all__ = ["TcpTransport", "adapt_to_single_host", "needs_loopback"]
 
 HANDSHAKES_MAX: Final = 64
 """The maximum number of inbound handshakes in progress. At this limit, a new connection evicts the oldest handshake.
@@ -68,28 +75,34 @@ class TcpTransport(LinkedTransport):
     The transport listens on every address that the ``listen`` host resolves to. Port 0 selects a port that is free on
     all of them.
 
-    All peers in a cluster need the same ``secret`` and equivalent ``tls`` arguments.
+    All peers in a cluster need the same ``secret`` and equivalent ``tls`` arguments. With neither, the transport
+    refuses to listen anywhere but on loopback, unless ``no_auth`` is true.
 
     Args:
         secret: a shared secret of at least 16 bytes. Both sides of a connection prove that they know it, and every
             frame carries a MAC, so an attacker cannot modify or replay frames. Frames are not encrypted. To rotate the
-            secret, pass a list. Any two peers must have at least one secret in common.
+            secret, pass a list. Any two peers must have at least one secret in common. A trailing newline is ignored.
         tls: the credentials used to encrypt all connections. Each side needs a certificate from a CA that the other
             side trusts. Pass :class:`TlsFiles`, or two SSL contexts, one for accepting and one for dialing, or a single
             ``ssl.PROTOCOL_TLS`` context for both. The contexts must require certificates.
         tls_names: whether a peer's certificate must list its node id, or for a worker or a command, that of its host,
-            as a DNS name. If false, any trusted certificate is accepted for any member.
+            as a DNS name. If false, any trusted certificate is accepted for any member. ``REPLIKV_TLS_NAMES=true``
+            also turns this on.
+        no_auth: whether to admit peers that have no secret, as when a service mesh authenticates them. Defaults to
+            ``REPLIKV_NO_AUTH``. Together with ``secret``, it lets a running cluster get a secret in rolling restarts:
+            the peer uses the secret with peers that have one, and still admits the others. It never turns off TLS.
 
     If ``secret`` is not given, the ``REPLIKV_SECRET`` environment variable is used if it is set. It may contain several
     secrets, one per line. Likewise, ``tls`` defaults to the files in ``REPLIKV_TLS_CERT``, ``REPLIKV_TLS_KEY`` and
-    ``REPLIKV_TLS_CA``, together with ``REPLIKV_TLS_NAMES`` and ``REPLIKV_TLS_CHECK_HOSTNAME``.
+    ``REPLIKV_TLS_CA``, together with ``REPLIKV_TLS_CHECK_HOSTNAME``.
 
     Each peer runs a shallow copy of the transport, so all copies share the attributes that a subclass adds. Override
     ``__copy__`` if they must not. A copy ignores any method that you replace on the instance, so override it in a
     subclass instead.
 
     Raises:
-        ConfigurationError: a secret is too short, or a context does not require certificates.
+        ConfigurationError: a secret is too short, a context does not require certificates, or
+            ``REPLIKV_TLS_CHECK_HOSTNAME`` asks for a check that ``tls`` skips.
     """
 
     def __init__(
@@ -98,20 +111,24 @@ class TcpTransport(LinkedTransport):
         secret: str | bytes | Sequence[str | bytes] | None = None,
         tls: TlsFiles | ssl.SSLContext | tuple[ssl.SSLContext, ssl.SSLContext] | None = None,
         tls_names: bool = False,
+        no_auth: bool | None = None,
     ) -> None:
+        self._no_auth = resolve_no_auth(no_auth)
         self._secret = SharedSecret.from_environment() if secret is None else SharedSecret(secret)
         tls = TlsVariables.read() if tls is None else tls
         if tls_names and tls is None:
             raise ConfigurationError(
                 "tls_names=True checks the names in certificates, so it needs tls= or the REPLIKV_TLS_* variables"
             )
-        names = tls_names or (isinstance(tls, TlsVariables) and tls.names)
+        names = tls_names or variable_requires_names(tls)
         self._tls = None if tls is None else TlsContexts(tls, names=names)
+        if tls is not None:
+            check_hostname_variable(tls)
         self.__reset()
 
     def _share_credentials(self, other: TcpTransport) -> None:
         """For subclasses: use another transport's secret and TLS contexts."""
-        self._secret, self._tls = other._secret, other._tls
+        self._secret, self._tls, self._no_auth = other._secret, other._tls, other._no_auth
 
     def __reset(self) -> None:
         """Create the state that belongs to a single peer."""
@@ -152,6 +169,7 @@ class TcpTransport(LinkedTransport):
         return twin
 
     def _adapt_to_single_host(self) -> None:
+        self._no_auth = False  # the generated secret keeps out the host's other users
         if self._tls is not None and isinstance(self._tls.files, TlsVariables):
             self._tls = None  # the certificate is for the host's real address
 
@@ -169,7 +187,8 @@ class TcpTransport(LinkedTransport):
         because a container's name appears in DNS a few seconds after its processes start. Until then, the problem is
         logged and reported by :meth:`doctor`.
 
-        Raises ConfigurationError if the TLS files cannot be loaded.
+        Raises ConfigurationError if the TLS files cannot be loaded, or if other hosts could reach the address although
+        there is no secret, TLS or ``no_auth``.
 
         An exception raised by the receiver stops the transport and propagates in an exception group. Connection errors
         never stop it.
@@ -207,7 +226,7 @@ class TcpTransport(LinkedTransport):
         taken_until = trio.current_time() + BIND_RETRY_S
         while True:
             try:
-                listeners = await _listen(self._dialer, address)
+                listeners = await _listen(self._dialer, address, loopback_only=needs_loopback(self))
                 break
             except AddressError as exc:
                 stopping = exc.errno == errno.EADDRINUSE and trio.current_time() < taken_until
@@ -219,15 +238,9 @@ class TcpTransport(LinkedTransport):
         if self._listen_problems:
             self._log.warning("the own address can be bound", address=str(address))
         self._listen_problems = []
-        hosts = [str(listener.socket.getsockname()[0]) for listener in listeners]
-        if self._secret is None and self._tls is None and is_exposed(hosts):
-            reason = (
-                f"{self._node_id} listens at {address} with neither a secret nor TLS: any process that can reach it"
-                " can read and change all data, and join the cluster; set secret= or the REPLIKV_SECRET environment"
-                " variable on all peers"
-            )
-            self._listen_problems = [reason]
-            self._log.warning("anybody can join", reason=reason)
+        if self._no_auth and self._secret is not None:
+            self._listen_problems = [reason := f"{self._node_id} {OPTIONAL_SECRET}"]
+            self._log.warning("secret is not required yet", reason=reason)
         return listeners
 
     def doctor(self) -> list[str]:
@@ -339,25 +352,32 @@ class TcpTransport(LinkedTransport):
         ``hello`` is called only once the connection is open, so that its result is up to date. ``on_tls`` is called
         once the remote peer's certificate has been verified.
         """
-        with trio.move_on_after(timeout_s):
+
+        async def connect(secret: SharedSecret | None) -> Connection:
             host, port = parse_address(address)
             session = None if self._tls is None else self._tls.dial(self._names.get(address, host))
             try:
                 stream = await self._dialer.connect(host, port)
             except OSError as exc:
                 raise ConnectionLostError(f"{address} cannot be reached: {_dial_failure(exc)}") from exc
-            connection = Connection(stream)
+            connection, handshake = Connection(stream), None
             try:
                 set_tcp_options(stream, timeout_s)
                 if session is not None:
                     await connection.start_tls(session)
                     on_tls(connection)
-                check = functools.partial(_admit_identified, connection, admit)
-                await connection.do_handshake(Initiator(hello(), purpose, check, self._secret))
-            except BaseException:
+                handshake = Initiator(hello(), purpose, functools.partial(_admit_identified, connection, admit), secret)
+                await connection.do_handshake(handshake)
+            except BaseException as exc:
                 await connection.aclose()
+                may_retry = self._no_auth and secret is not None and isinstance(exc, UnauthenticatedError)
+                if may_retry and handshake is not None and handshake.remote_has_no_secret:
+                    return await connect(None)
                 raise
             return connection
+
+        with trio.move_on_after(timeout_s):
+            return await connect(self._secret)
         raise ConnectionLostError(f"{address} did not answer within {timeout_s} s")
 
     # -- accepting -----------------------------------------------------------------------------------------------------
@@ -408,7 +428,8 @@ class TcpTransport(LinkedTransport):
             try:
                 if self._tls is not None:
                     await connection.start_tls(self._tls.accept())
-                handshake = Responder(self._receiver.hello(), functools.partial(self._admit, connection), self._secret)
+                admit = functools.partial(self._admit, connection)
+                handshake = Responder(self._receiver.hello(), admit, self._secret, no_auth=self._no_auth)
                 try:
                     hello = connection.identify(await connection.do_handshake(handshake))
                 except RefusedError as refusal:
@@ -496,6 +517,11 @@ def adapt_to_single_host(transport: TcpTransport) -> None:
     transport._adapt_to_single_host()
 
 
+def needs_loopback(transport: TcpTransport) -> bool:
+    """Return whether a transport may listen only on loopback, because it has neither credentials nor ``no_auth``."""
+    return transport._secret is None and transport._tls is None and not transport._no_auth
+
+
 def _admit_identified(connection: Connection, admit: Callable[[Hello], str | None], hello: Hello) -> str | None:
     """Return the reason to refuse a peer, if any. ``admit`` is asked only if the certificate matches the hello."""
     identified = connection.identify(hello)
@@ -579,11 +605,13 @@ def _attempt_failure(exc: BaseException) -> str:
     return f"{exc} ({name})" if name.startswith("WSA") else str(exc)
 
 
-async def _listen(dialer: Dialer, address: Address) -> list[trio.SocketListener]:
-    """Listen on all addresses that the host resolves to. Raises AddressError."""
+async def _listen(dialer: Dialer, address: Address, *, loopback_only: bool) -> list[trio.SocketListener]:
+    """Listen on all addresses that the host resolves to. Raises AddressError or UnprotectedError."""
     try:
         resolved = await dialer.look_up(address.host, address.port, trio.socket.AI_PASSIVE)
         hosts = list(dict.fromkeys(str(sockaddr[0]) for *_, sockaddr in resolved))
+        if loopback_only:
+            refuse_if_exposed(address, hosts)
         for _ in range(PORT_ATTEMPTS_MAX - 1):
             try:
                 return await _listen_on_each(hosts, address.port)

@@ -121,7 +121,7 @@ def test_the_same_secret_authenticates_both_sides(secret: Secret, purpose: str) 
 @pytest.mark.parametrize("purpose", [FRAMES, CHANNEL, CALL])
 @pytest.mark.parametrize(
     ("ours", "theirs"),
-    [(SECRET, OTHER), (SECRET, SECRET + "\n"), ([OLD, NEW], OTHER), (SECRET, None), (None, SECRET)],
+    [(SECRET, OTHER), (SECRET, SECRET + " "), ([OLD, NEW], OTHER), (SECRET, None), (None, SECRET)],
     ids=["another", "almost", "several", "they have none", "we have none"],
 )
 def test_a_wrong_or_missing_secret_is_refused(ours: Secret, theirs: Secret, purpose: str) -> None:
@@ -145,6 +145,32 @@ def test_peers_with_any_secret_in_common_authenticate_each_other(ours: Secret, t
     carry(one, other)
     assert one.keys is not None
     assert other.keys == one.keys[::-1]
+
+
+FOUR = [f"{SECRET} {number}" for number in range(SECRETS_MAX)]
+
+
+@pytest.mark.parametrize(
+    ("ours", "theirs"),
+    [
+        (SECRET, SECRET + "\n"),
+        (SECRET, SECRET + "\n\n"),
+        (SECRET + "\r\n", SECRET.encode() + b"\n"),
+        ([OTHER + "\n", SECRET + "\n"], [NEW, SECRET]),
+        ([each + "\n" for each in FOUR], FOUR[-1]),
+        ([each + "\r\n" for each in FOUR], [OLD, NEW, OTHER, FOUR[-1] + "\n"]),
+        (b"\xff" * 15 + b"\n", b"\xff" * 15 + b"\n"),
+    ],
+)
+def test_a_trailing_line_ending_makes_no_difference(ours: Secret, theirs: Secret) -> None:
+    for one, other in ((dialer(ours), accepter(theirs)), (dialer(theirs), accepter(ours))):
+        carry(one, other)
+        assert one.keys is not None
+        assert other.keys == one.keys[::-1]
+
+
+def test_ignoring_line_endings_never_leaves_a_secret_that_is_too_short() -> None:
+    assert SharedSecret(b"x" + b"\n" * 15).known(Label.DIALER, b"", tag(b"x", Label.DIALER, b"")) is None
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Listen addresses that are in use, not yet in DNS, or exposed without authentication."""
+"""Listen addresses that are in use or not yet in DNS, and where the secret comes from."""
 
 import errno
 import socket

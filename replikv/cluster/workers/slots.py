@@ -56,6 +56,7 @@ from replikv.storage.exclusion import peer_answers, try_exclusive_lock
 from replikv.storage.filesystem import File
 from replikv.storage.lease_notes import LeaseNotes
 from replikv.transport.addresses import Address, parse_address
+from replikv.transport.protection import UnprotectedError
 from replikv.transport.tls_files import TlsFileError
 
 if TYPE_CHECKING:
@@ -103,7 +104,7 @@ class WorkerSlots:
         *,
         is_connection: bool,
     ) -> None:
-        address = config.address or (config.members or {}).get(config.node_id or "", "")
+        address = config.own_address
         if config.node_id is None or data_dir is None or not address:
             raise ConfigurationError(
                 "workers=True needs a node_id, an address and a data_dir, which all workers on this host share"
@@ -142,8 +143,8 @@ class WorkerSlots:
                     hosting.cancel()
                     watching.cancel()
         except BaseExceptionGroup as group:
-            unloadable = group.subgroup(TlsFileError)  # both peers may have tried the same files
-            raise (leaves(unloadable)[0] if unloadable else sole_error(group)) from None
+            shared = group.subgroup((TlsFileError, UnprotectedError))  # both peers may have met the same problem
+            raise (leaves(shared)[0] if shared else sole_error(group)) from None
 
     def _startup(self, number: int, notes: LeaseNotes) -> Startup:
         """Create the Startup for the peer in the given slot."""

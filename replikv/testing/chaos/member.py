@@ -141,7 +141,7 @@ async def serve(arguments: dict[str, Any]) -> None:
         address=arguments["address"],
         listen=arguments["listen"],
         data_dir=arguments["data_dir"],
-        transport=RoutedTransport(arguments["routes"], secret=arguments["secret"]),
+        transport=RoutedTransport(arguments["routes"], secret=arguments["secret"], no_auth=False),
         settings=Settings(**arguments["settings"]),
     )
     async with cluster, trio.open_nursery() as nursery:

@@ -1,0 +1,153 @@
+"""Secrets, ``no_auth`` and new variables in a cluster that still has members of the previous release."""
+
+import importlib
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import trio
+from support.mixed_releases import SETTINGS, release
+from support.releases import LATEST, ROOT, check_out
+from support.tiers import long
+
+import replikv
+from replikv.cluster import environment
+from replikv.demo.ports import HOST, free_ports
+from replikv.transport.wire import FrameDecoder
+
+pytestmark = pytest.mark.slow
+
+SECRET = "a secret for this test only"
+QUICK = SETTINGS | {
+    "heartbeat_interval_s": 0.05,
+    "election_timeout_s": 0.4,
+    "reconnect_delay_s": 0.01,
+    "reconnect_delay_max_s": 0.05,
+}
+
+
+def connect(dialer, dialer_secret, responder, responder_secret) -> bool:
+    """Return whether the handshakes of two packages agree on their keys."""
+
+    def side(package, node_id, secret):
+        base, handshake, authentication = (
+            importlib.import_module(f"{package.__name__}.transport.{name}")
+            for name in ("base", "handshake", "authentication")
+        )
+        hello = base.Hello(cluster_id="c", node_id=node_id, incarnation=node_id)
+        return handshake, hello, authentication.SharedSecret(secret)
+
+    handshake, hello, secret = side(dialer, "a", dialer_secret)
+    sender = handshake.Initiator(hello, "frames", lambda _: None, secret)
+    handshake, hello, secret = side(responder, "b", responder_secret)
+    receiver = handshake.Responder(hello, lambda *_: None, secret)
+    data = sender.start()
+    while data and receiver.refusal is None:
+        data = b"".join(receiver.receive(body) for body in FrameDecoder(4096).feed(data))
+        sender, receiver = receiver, sender
+    return sender.keys is not None and sender.keys[::-1] == receiver.keys
+
+
+FOUR = [f"{SECRET} {number}\r\n" for number in range(4)]
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (SECRET + "\n", SECRET + "\n"),
+        (SECRET + "\r\n", SECRET.encode() + b"\r\n"),
+        (SECRET, SECRET + "\n"),
+        (SECRET + "\n\n", SECRET + "\n\n"),
+        (b"\xff" * 15 + b"\n", b"\xff" * 15 + b"\n"),
+        (b"\xff" * 31 + b"\r", b"\xff" * 31 + b"\r"),
+        (FOUR[1], FOUR[:2]),
+        (FOUR[1].strip(), FOUR[:2]),
+        (FOUR[3], FOUR),
+        (FOUR, FOUR[3]),
+    ],
+)
+def test_the_previous_release_connects_in_both_directions_with_a_secret_that_has_a_line_ending(old, new):
+    assert connect(release(LATEST), old, replikv, new)
+    assert connect(replikv, new, release(LATEST), old)
+
+
+OPEN, BOTH, CLOSED = {"no_auth": True}, {"no_auth": True, "secret": SECRET}, {"secret": SECRET}
+
+
+@pytest.mark.parametrize(
+    ("rounds", "is_durable"),
+    [
+        pytest.param([OPEN, BOTH, CLOSED], True, id="as documented"),
+        long([OPEN, BOTH, CLOSED], False, id="in memory"),
+        long([BOTH, CLOSED], True, id="with the secret from the start"),
+        long([BOTH, CLOSED, BOTH, None], True, id="and back again"),
+    ],
+)
+async def test_an_open_cluster_upgrades_and_gets_a_secret_in_rolling_restarts(tmp_path, rounds, is_durable):
+    """Both other hosts accept writes while one is down, and that one becomes ready before the next is stopped."""
+    members = {name: f"{HOST}:{port}" for name, port in zip("abc", free_ports(3), strict=True)}
+    running, written = {}, []
+
+    async def start(name, arguments):
+        package = release(LATEST) if arguments is None else replikv
+        place = {"members": members, "join": True, "data_dir": tmp_path / name if is_durable else None}
+        running[name] = package.Cluster(name, settings=package.Settings(**QUICK), **place, **arguments or {})
+        await nursery.start(running[name].run)
+
+    async def write_everywhere():
+        for cluster in running.values():
+            written.append(key := f"key/{len(written):03}")
+            await cluster.store.put(key, 1)
+
+    with trio.fail_after(120):
+        async with trio.open_nursery() as nursery:
+            async with trio.open_nursery() as starting:
+                for name in members:
+                    starting.start_soon(start, name, None)
+            for arguments in rounds:
+                for name in members:
+                    for cluster in running.values():
+                        await cluster.wait_ready()
+                    await running.pop(name).shutdown()
+                    await write_everywhere()
+                    await start(name, arguments)
+                    await running[name].wait_ready()
+                    await write_everywhere()
+            for cluster in running.values():
+                await cluster.store.barrier()
+                assert all(key in cluster.store for key in written)
+            if rounds[-1] is CLOSED:
+                stranger = replikv.Cluster("z", address=f"{HOST}:{free_ports(1)[0]}", join=list(members.values()))
+                with pytest.raises(replikv.AuthenticationError):
+                    await stranger.run()
+            nursery.cancel_scope.cancel()
+
+
+def variables_in(package: Path) -> set[str]:
+    """Return the variables that a package's source names, in full or after ``PREFIX``."""
+    source = "".join(path.read_text("utf-8") for path in package.rglob("*.py"))
+    names = re.findall(r'(?:\bREPLIKV_|\{PREFIX\}|\bPREFIX \+ ")([A-Z][A-Z_]*[A-Z])\b', source)
+    return {f"REPLIKV_{name}" for name in names}
+
+
+def test_the_previous_release_starts_beside_every_variable_that_this_one_adds(tmp_path):
+    """It refuses names that resemble its own, and a variable is set before an upgrade and outlives a rollback."""
+    old = check_out(LATEST, tmp_path / "old")
+    current = variables_in(ROOT / "replikv") | {f"REPLIKV_{name}" for name in environment.VARIABLES}
+    added = current - variables_in(old / "replikv")
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith("REPLIKV_")}
+    program = "import replikv.blocking as r\nwith r.Cluster.from_env() as c: c.store['a'] = 1; print(r.__file__)"
+    done = subprocess.run(
+        [sys.executable, "-c", program],
+        cwd=old,
+        env=inherited | dict.fromkeys(added, "true"),
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=120,
+    )
+    assert 0 == done.returncode, done.stderr
+    assert Path(done.stdout.strip()).resolve().is_relative_to(old.resolve())
