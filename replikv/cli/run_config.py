@@ -22,6 +22,12 @@ def _text(value: object) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
+def _boolean(value: object) -> bool:
+    if not isinstance(value, bool):
+        raise _WrongTypeError("true or false, without quotes")
+    return value
+
+
 def _seconds(value: object) -> float:
     try:
         return float(_text(value))
@@ -63,6 +69,7 @@ OPTIONS: Final[Mapping[str, Callable[[object], Any]]] = {
     "json": _prefixes,
     "listen": _text,
     "members": _pairs,
+    "no_auth": _boolean,
     "node_id": _text,
     "set": _pairs,
     "users": lambda users: users,  # the gateway validates them
