@@ -184,3 +184,8 @@ def test_errors_about_urls_do_not_echo_passwords(url, capsys, monkeypatch):
     monkeypatch.setenv("REPLIKV_JOIN", url)
     with pytest.raises(ConfigurationError, match="REPLIKV_JOIN: an address must be host:port, without a user name"):
         Cluster.from_env()
+
+
+def test_a_quoted_no_auth_is_an_error_rather_than_true(tmp_path):
+    with pytest.raises(ConfigurationError, match="no-auth must be true or false"):
+        config(tmp_path, 'no-auth = "false"')
