@@ -1,16 +1,13 @@
 """Secrets, ``no_auth`` and new variables in a cluster that still has members of the previous release."""
 
 import importlib
-import os
 import re
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 import trio
 from support.mixed_releases import SETTINGS, release
-from support.releases import LATEST, ROOT, check_out
+from support.releases import LATEST
 from support.tiers import long
 
 import replikv
@@ -126,28 +123,23 @@ async def test_an_open_cluster_upgrades_and_gets_a_secret_in_rolling_restarts(tm
             nursery.cancel_scope.cancel()
 
 
-def variables_in(package: Path) -> set[str]:
+def variables_in(package) -> set[str]:
     """Return the variables that a package's source names, in full or after ``PREFIX``."""
-    source = "".join(path.read_text("utf-8") for path in package.rglob("*.py"))
+    source = "".join(path.read_text("utf-8") for path in Path(package.__file__).parent.rglob("*.py"))
     names = re.findall(r'(?:\bREPLIKV_|\{PREFIX\}|\bPREFIX \+ ")([A-Z][A-Z_]*[A-Z])\b', source)
     return {f"REPLIKV_{name}" for name in names}
 
 
-def test_the_previous_release_starts_beside_every_variable_that_this_one_adds(tmp_path):
+async def test_the_previous_release_starts_beside_every_variable_that_this_one_adds(tmp_path, monkeypatch):
     """It refuses names that resemble its own, and a variable is set before an upgrade and outlives a rollback."""
-    old = check_out(LATEST, tmp_path / "old")
-    current = variables_in(ROOT / "replikv") | {f"REPLIKV_{name}" for name in environment.VARIABLES}
-    added = current - variables_in(old / "replikv")
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith("REPLIKV_")}
-    program = "import replikv.blocking as r\nwith r.Cluster.from_env() as c: c.store['a'] = 1; print(r.__file__)"
-    done = subprocess.run(
-        [sys.executable, "-c", program],
-        cwd=old,
-        env=inherited | dict.fromkeys(added, "true"),
-        capture_output=True,
-        text=True,
-        check=False,
-        timeout=120,
-    )
-    assert 0 == done.returncode, done.stderr
-    assert Path(done.stdout.strip()).resolve().is_relative_to(old.resolve())
+    old = release(LATEST)
+    current = variables_in(replikv) | {f"REPLIKV_{name}" for name in environment.VARIABLES}
+    monkeypatch.chdir(tmp_path)
+    for name in current - variables_in(old):
+        monkeypatch.setenv(name, "true")
+    old.Cluster.from_env()  # an argument would turn off the check of the names that resemble its variable
+    async with old.Cluster.from_env(data_dir=tmp_path, workers=False) as cluster:
+        await cluster.store.put("started", 1)
+    monkeypatch.setenv("REPLIKV_INSECURE", "true")
+    with pytest.raises(old.ConfigurationError, match="REPLIKV_INSECURE is not a replikv variable"):
+        old.Cluster.from_env()
