@@ -100,7 +100,7 @@ async def test_only_the_writer_composes_a_history_record(autojump_clock):
         await peers["a"].store.put("s/flag", 1)
         calls = await calls_of(peers["a"].store.put, "s/flag", 2)
         assert [2, 2, 2] == [cluster.store["s/flag"] for cluster in peers.all]
-    assert (1, 0, 0) == (calls["states_of"], calls["_write_pending"], calls["alternatives"])
+    assert (1, 0, 0) == (calls["change_of"], calls["_write_pending"], calls["alternatives"])
 
 
 async def test_a_change_decodes_no_other_field(autojump_clock):
@@ -241,12 +241,13 @@ async def test_a_large_value_is_masked_outside_the_event_loop():
     """``counting_calls`` counts only the calls made in the event loop's thread."""
     async with Cluster("a") as cluster:
         cluster.bind("s/", Model())
-        await cluster.store.put("s/table", rows(600) | {"last": {"token": "hunter2"}})
+        for value in rows(600), rows(600) | {"last": {"token": "hunter2"}}:
+            await cluster.store.put("s/table", value)
         peer, masked = Operations(cluster, None), rows(600) | {"last": {"token": HIDDEN}}
         with counting_calls() as calls:
             assert masked == (await peer.settings())[1]["value"]
             assert masked == (await peer.get("s/table", masked=True))["value"]
-            assert masked == (await peer.setting_history("s/table"))["records"][0]["new"]["value"]
+            assert rows(600) == (await peer.setting_history("s/table"))["records"][0]["old"]["value"]
     assert calls["Credentials._replaced"] < 100
 
 

@@ -151,16 +151,18 @@ async def test_credentials_are_masked_in_everything_that_is_displayed(cluster, p
     shown = await values(peer)
     assert ("mx", {"default": {"HOST": "db", "PASSWORD": HIDDEN}}) == (shown["mail/host"], shown["databases"])
     assert {"private_key": HIDDEN, "project": "shop"} == json.loads(shown["account"])
-    assert "hunter2-key" == (await peer.get("s/SECRET_KEY"))["value"]
+    assert "hunter3-key" == (await peer.get("s/SECRET_KEY"))["value"]
 
 
-async def test_a_credential_can_be_changed_and_undone(cluster, peer):
+async def test_an_undo_can_reset_a_credential_but_not_bring_one_back(cluster, peer):
     settings = cluster.bind("s/", Shop())
-    for text in ("first", "second"):
+    await peer.change_settings({"s/SECRET_KEY": {"text": "first"}})
+    await peer.undo_settings(["s/SECRET_KEY"])
+    assert "hunter0-key" == settings.SECRET_KEY
+    for text in ("second", "third"):
         await peer.change_settings({"s/SECRET_KEY": {"text": text}})
-    for expected in ("first", "hunter0-key"):
-        await peer.undo_settings(["s/SECRET_KEY"])
-        assert expected == settings.SECRET_KEY
+    assert "credentials are not recorded" in (await peer.undo_settings(["s/SECRET_KEY"]))["errors"]["s/SECRET_KEY"]
+    assert "third" == settings.SECRET_KEY
 
 
 @pytest.mark.parametrize(

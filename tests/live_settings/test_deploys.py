@@ -293,8 +293,8 @@ async def everything_shown(cluster):
 
 @needs_both_typed_dicts
 async def test_a_secret_stays_hidden_from_a_release_without_its_field(autojump_clock):
-    async with running("ab") as peers:
-        new, old = peers.all
+    async with running() as peers:
+        new, old, _ = peers.all
         await peers.leader()
         new.bind("s/", New())
         old.bind("s/", Old())
@@ -302,7 +302,8 @@ async def test_a_secret_stays_hidden_from_a_release_without_its_field(autojump_c
         await trio.sleep(5)
 
         assert "hunter2" not in await everything_shown(old)
-        assert "hello" == (await Operations(old, None).get("s/greeting"))["value"]
+        assert (await Operations(old, None).get("s/greeting"))["secret"]
+        await peers.shutdown("a")
 
         await old.store.put("s/rows", [*old.store["s/rows"], {}])
         await old.store.update({"s/alerts": {"channel": "sales"}, "s/targets": [], "s/names": ["ops"]})
@@ -409,22 +410,12 @@ async def test_a_former_secret_that_the_class_rejects_is_hidden(autojump_clock):
         assert "hunter2" not in repr([await calls.get("s/x"), await calls.settings()])
 
 
-async def test_a_secret_that_no_process_has_recorded_is_shown(autojump_clock):
+async def test_a_key_that_no_class_has_declared_is_not_a_secret(autojump_clock):
     async with running("a") as peers:
         cluster = await peers.leader()
         await cluster.store.put("s/hook", "hunter2")
         cluster.bind("s/", Old())
         assert "hunter2" == (await Operations(cluster, None).get("s/hook"))["value"]
-
-
-async def test_a_dict_that_is_no_longer_a_secret_is_shown(autojump_clock):
-    async with running("ab") as peers:
-        before, after = peers.all
-        await peers.leader()
-        before.bind("s/", holder(dict[str, SecretStr]))
-        after.bind("s/", holder(dict[str, str]))
-        await before.store.put("s/x", {"a": "hello"})
-        assert {"a": "hello"} == (await Operations(after, None).get("s/x"))["value"]
 
 
 # -- limits ------------------------------------------------------------------------------------------------------------

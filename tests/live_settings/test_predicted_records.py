@@ -179,7 +179,7 @@ async def test_a_partly_applied_entry_is_not_recorded_twice(autojump_clock, monk
             revision = await cluster.store.put("s/rate", number)
             assert "process" == records_of(cluster)[revision]["via"]
             await trio.sleep(3)
-            assert 2 * number == cluster.store.revision
+            assert 1 + 2 * number == cluster.store.revision  # the first one declared the prefix
 
 
 async def test_writes_are_still_accepted_and_recorded_under_the_smallest_size_limits(autojump_clock):
