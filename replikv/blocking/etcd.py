@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import replikv
-from replikv import etcd
+from replikv import TlsFiles, etcd
 from replikv.blocking.base import GatewayBase, unwrap
 from replikv.blocking.cluster import Cluster
 
@@ -79,10 +79,11 @@ class EtcdGateway(GatewayBase):
     Args:
         cluster: The cluster to serve. It must be running when the gateway starts.
         listen: The ``"host:port"`` address to bind to. Port 0 selects a free port, which you can read from
-            :attr:`address`. A loopback address accepts only clients on this host. Any client that can connect can read
-            and write the map, unless you restrict access with ``tls`` or ``users``.
-        tls: A server-side SSL context. Set ``verify_mode = ssl.CERT_REQUIRED`` to require client certificates. Load
-            their CA into the context too.
+            :attr:`address`. Any address other than loopback requires ``users``, client certificates or ``no_auth``,
+            even with ``read_only``.
+        tls: A :class:`~replikv.TlsFiles`, which the gateway reloads as a peer does, and whose problems ``doctor()``
+            reports. Clients need a certificate if it has a ``ca``. Alternatively, a server-side SSL context, which is
+            neither reloaded nor checked. It requires client certificates if ``verify_mode`` is ``ssl.CERT_REQUIRED``.
         prefix: Expose only the keys under this prefix. Clients see the keys with the prefix removed. They cannot
             compact the history.
         read_only: Allow clients to read and watch, but not to write.
@@ -98,9 +99,12 @@ class EtcdGateway(GatewayBase):
         hosts: Additional hostnames that JSON API clients may use to reach this gateway without TLS. Other names are
             rejected to prevent DNS rebinding attacks from web pages. IP addresses are always accepted. So are
             ``localhost``, the machine's hostname, and the host in the gateway's or the peer's address.
+        no_auth: Listen beyond loopback without users or client certificates, for example behind a service mesh that
+            authenticates clients. The peers' ``no_auth`` and ``REPLIKV_NO_AUTH`` do not apply to the gateway.
 
     Raises:
-        ConfigurationError: An argument is invalid.
+        ConfigurationError: An argument is invalid, or other hosts could connect without credentials. For a host name in
+            ``listen``, and for TLS files that cannot be loaded, it is raised when the gateway starts.
         AddressError: The address cannot be bound. Raised when the gateway starts.
     """
 
@@ -111,13 +115,14 @@ class EtcdGateway(GatewayBase):
         cluster: Cluster,
         listen: str = "127.0.0.1:2379",
         *,
-        tls: ssl.SSLContext | None = None,
+        tls: TlsFiles | ssl.SSLContext | None = None,
         prefix: str = "",
         read_only: bool = False,
         json: Sequence[str] = (),
         users: Mapping[str, Mapping[str, Any]] | None = None,
         token_ttl_s: float = 300.0,
         hosts: Sequence[str] = (),
+        no_auth: bool = False,
     ) -> None:
         made = etcd.EtcdGateway(
             unwrap(cluster, replikv.Cluster),
@@ -129,6 +134,7 @@ class EtcdGateway(GatewayBase):
             users=users,
             token_ttl_s=token_ttl_s,
             hosts=hosts,
+            no_auth=no_auth,
         )
         super().__init__(cluster._caller, made)
 

@@ -1,6 +1,6 @@
 """What an application has registered with a Cluster. All of it survives a restart or a fork."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
 
@@ -34,6 +34,8 @@ class Registrations:
         self.idle_jobs: IdleJobs = IdleJobs(self.jobs) if worker is None else worker.idle_jobs
         self.callbacks: Callbacks = Callbacks(self.listeners, self.jobs) if worker is None else worker.callbacks
         self.holders: HolderWatchdog = HolderWatchdog(_cleanup_s(settings)) if worker is None else worker.holders
+        self.gateways: list[Callable[[], list[str]]] = [] if worker is None else worker.gateways
+        """For each running etcd gateway with TLS files, a thread-safe function that returns its findings."""
 
     def bind(self, prefix: str, settings: object, fields: Iterable[str] | None) -> None:
         """Implement :meth:`Cluster.bind`."""
@@ -41,8 +43,9 @@ class Registrations:
         self.unstarted_warning.arm()
 
     def problems(self) -> list[str]:
-        """Return the problems with settings, callbacks and holders, for ``doctor()``. Thread-safe."""
-        return self.bindings.problems() + self.callbacks.problems() + self.holders.problems()
+        """Return the problems with gateways, settings, callbacks and holders, for ``doctor()``. Thread-safe."""
+        of_gateways = [finding for findings in self.gateways.copy() for finding in findings()]
+        return of_gateways + self.bindings.problems() + self.callbacks.problems() + self.holders.problems()
 
     def notices(self) -> list[str]:
         """Return the findings that are shown, but affect no exit status, metric or alert. Thread-safe."""

@@ -5,7 +5,7 @@ import ipaddress
 import math
 import socket
 import ssl
-from collections.abc import AsyncGenerator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from types import TracebackType
@@ -18,21 +18,27 @@ from replikv import (
     Cluster,
     ConfigurationError,
     ReplikvError,
+    TlsFiles,
 )
 from replikv.etcd.backend import Backend
 from replikv.etcd.cluster import HEALTH, AuthService, ClusterService, MaintenanceService
 from replikv.etcd.concurrency import ElectionService, LockService
-from replikv.etcd.grpc import Method, serve_grpc
+from replikv.etcd.grpc import ALPN_PROTOCOLS, Method, serve_grpc
 from replikv.etcd.json_api import JsonApi
 from replikv.etcd.kv import KVService
 from replikv.etcd.leases import LeaseService
 from replikv.etcd.limits import Limits
 from replikv.etcd.time_slices import TimeSlice
+from replikv.etcd.tls import GatewayCredentials, follow_files
 from replikv.etcd.urls import publish_url
 from replikv.etcd.users import Users, parse_users
 from replikv.etcd.watches import WatchService
 from replikv.machine.reserved_keys import HISTORY_PREFIX
 from replikv.process.logs import get_logger
+from replikv.process.threads import run_in_thread
+from replikv.transport.addresses import is_ip_address
+from replikv.transport.binding import is_exposed
+from replikv.transport.tls_files import has_ca
 
 __all__ = ["EtcdGateway", "limits_of", "services_of"]
 
@@ -111,10 +117,11 @@ class EtcdGateway:
     Args:
         cluster: The cluster to serve. It must be running when the gateway starts.
         listen: The ``"host:port"`` address to bind to. Port 0 selects a free port, which you can read from
-            :attr:`address`. A loopback address accepts only clients on this host. Any client that can connect can read
-            and write the map, unless you restrict access with ``tls`` or ``users``.
-        tls: A server-side SSL context. Set ``verify_mode = ssl.CERT_REQUIRED`` to require client certificates. Load
-            their CA into the context too.
+            :attr:`address`. Any address other than loopback requires ``users``, client certificates or ``no_auth``,
+            even with ``read_only``.
+        tls: A :class:`~replikv.TlsFiles`, which the gateway reloads as a peer does, and whose problems ``doctor()``
+            reports. Clients need a certificate if it has a ``ca``. Alternatively, a server-side SSL context, which is
+            neither reloaded nor checked. It requires client certificates if ``verify_mode`` is ``ssl.CERT_REQUIRED``.
         prefix: Expose only the keys under this prefix. Clients see the keys with the prefix removed. They cannot
             compact the history.
         read_only: Allow clients to read and watch, but not to write.
@@ -130,9 +137,12 @@ class EtcdGateway:
         hosts: Additional hostnames that JSON API clients may use to reach this gateway without TLS. Other names are
             rejected to prevent DNS rebinding attacks from web pages. IP addresses are always accepted. So are
             ``localhost``, the machine's hostname, and the host in the gateway's or the peer's address.
+        no_auth: Listen beyond loopback without users or client certificates, for example behind a service mesh that
+            authenticates clients. The peers' ``no_auth`` and ``REPLIKV_NO_AUTH`` do not apply to the gateway.
 
     Raises:
-        ConfigurationError: An argument is invalid.
+        ConfigurationError: An argument is invalid, or other hosts could connect without credentials. For a host name
+            in ``listen``, and for TLS files that cannot be loaded, it is raised when the gateway starts.
         AddressError: The address cannot be bound. Raised when the gateway starts.
     """
 
@@ -141,13 +151,14 @@ class EtcdGateway:
         cluster: Cluster,
         listen: str = "127.0.0.1:2379",
         *,
-        tls: ssl.SSLContext | None = None,
+        tls: TlsFiles | ssl.SSLContext | None = None,
         prefix: str = "",
         read_only: bool = False,
         json: Sequence[str] = (),
         users: Mapping[str, Mapping[str, Any]] | None = None,
         token_ttl_s: float = 300.0,
         hosts: Sequence[str] = (),
+        no_auth: bool = False,
     ) -> None:
         if not isinstance(cluster, Cluster):
             raise ConfigurationError(
@@ -164,6 +175,11 @@ class EtcdGateway:
             )
         if type(token_ttl_s) not in (int, float) or not 0 < token_ttl_s < math.inf:
             raise ConfigurationError(f"token_ttl_s must be a positive number of seconds, not {token_ttl_s!r}")
+        if not isinstance(tls, TlsFiles | ssl.SSLContext | None):
+            raise ConfigurationError(f"tls must be a TlsFiles or an ssl.SSLContext, not a {type(tls).__name__}")
+        if not isinstance(no_auth, bool):
+            raise ConfigurationError(f"no_auth must be True or False, not {no_auth!r:.100}")
+        self._no_auth = no_auth
         self._users = {} if users is None else parse_users(users)
         self._token_ttl_s = token_ttl_s
         self._hosts = tuple(hosts)
@@ -176,6 +192,9 @@ class EtcdGateway:
         self._json = tuple(json)
         self._address = ""
         self._context_manager: AbstractAsyncContextManager[None] | None = None
+        self._credentials = GatewayCredentials(tls) if isinstance(tls, TlsFiles) else None
+        if is_ip_address(self._host):
+            self._access([self._host])  # so that the program fails before its peer has joined a cluster
 
     @property
     def address(self) -> str:
@@ -225,13 +244,15 @@ class EtcdGateway:
             )
             services = services_of(backend)
             json_api = JsonApi(backend, services, self._allowed_hosts())
+            if self._credentials is not None:
+                await nursery.start(follow_files, self._cluster, self._credentials)
             await nursery.start(publish_url, backend, self._url())
             await nursery.start(
                 partial(
                     serve_grpc,
                     services,
                     listeners,
-                    tls=self._tls,
+                    tls=self._contexts(),
                     limits=limits_of(backend),
                     fallback=json_api.serve,
                 )
@@ -243,7 +264,11 @@ class EtcdGateway:
     @contextlib.asynccontextmanager
     async def _listening(self) -> AsyncGenerator[list[trio.SocketListener]]:
         """Bind the address. Release it on exit, even if the server never got to take over the listeners."""
+        if self._credentials is not None:
+            await run_in_thread(self._credentials.reload, abandon_on_cancel=True)
         try:
+            found = await trio.socket.getaddrinfo(self._host, self._port, type=socket.SOCK_STREAM)
+            self._access([str(address[0]) for *_, address in found])
             listeners = await trio.open_tcp_listeners(self._port, host=self._host)
         except OSError as exc:
             raise AddressError(
@@ -252,31 +277,39 @@ class EtcdGateway:
         try:
             hosts = [str(listener.socket.getsockname()[0]) for listener in listeners]
             port = listeners[0].socket.getsockname()[1]
+            access = self._access(hosts)  # the name was resolved again
             self._address = _join(hosts[0], port)
-            self._log_access(hosts)
+            log = get_logger("etcd", node=self._cluster.status().node_id)
+            log.info("etcd gateway started", address=self._address, access=access, encrypted=self._tls is not None)
             yield listeners
         finally:
             for listener in listeners:
                 listener.socket.close()
 
-    def _log_access(self, hosts: Sequence[str]) -> None:
-        """Log which clients can connect."""
-        log = get_logger("etcd", node=self._cluster.status().node_id)
-        if self._tls is not None and self._tls.verify_mode is ssl.CERT_REQUIRED:
-            access = "clients with a certificate"
-        elif self._users:
-            access = "clients with a name and a password"
-        elif all(ipaddress.ip_address(host).is_loopback for host in hosts):
-            access = "any process on this host"
-        else:
-            log.warning(
-                "etcd gateway open to everyone",
-                address=self._address,
-                encrypted=self._tls is not None,
-                advice="pass users=, or tls= with verify_mode = ssl.CERT_REQUIRED, or listen on 127.0.0.1",
-            )
-            return
-        log.info("etcd gateway started", address=self._address, access=access, encrypted=self._tls is not None)
+    def _access(self, hosts: Sequence[str]) -> str:
+        """Return who can use a gateway at these IP addresses. Raise ConfigurationError if that is anyone, unasked."""
+        if _requires_certificates(self._tls):
+            return "clients with a certificate"
+        if self._users:
+            return "clients with a name and a password"
+        if not is_exposed(hosts):
+            return "any process on this host"
+        if self._no_auth:
+            return "anyone who can connect"
+        raise ConfigurationError(
+            f"the etcd gateway will not listen on {self._listen_at} without users or client certificates, because"
+            f" anyone who can reach it could {'read' if self._read_only else 'read and change'} the map, including its"
+            " secrets. Pass users= or tls=TlsFiles(cert, key, client_ca), or listen on 127.0.0.1. For 'replikv run',"
+            " define [users] in the --config file, or pass --etcd-cert and --etcd-client-ca. If a service mesh"
+            " authenticates the clients, pass no_auth=True to EtcdGateway, or --etcd-no-auth to 'replikv run'"
+        )
+
+    def _contexts(self) -> Callable[[], ssl.SSLContext] | None:
+        """Return the function that provides each connection's SSL context, or None without TLS."""
+        if isinstance(given := self._tls, ssl.SSLContext):
+            given.set_alpn_protocols(ALPN_PROTOCOLS)
+            return lambda: given
+        return None if self._credentials is None else self._credentials.context
 
     def _url(self) -> str:
         """Return this gateway's client URL, which appears in the etcd member list of every gateway in the cluster."""
@@ -299,6 +332,12 @@ class EtcdGateway:
         status = self._cluster.status()
         member = status.members.get(status.node_id)
         return member.address.rpartition(":")[0].strip("[]") if member else ""
+
+
+def _requires_certificates(tls: TlsFiles | ssl.SSLContext | None) -> bool:
+    if isinstance(tls, ssl.SSLContext):  # with post_handshake_auth, a TLS 1.3 handshake asks for no certificate
+        return tls.verify_mode is ssl.CERT_REQUIRED and not tls.post_handshake_auth
+    return tls is not None and has_ca(tls)
 
 
 async def _delete_stale_texts(backend: Backend) -> None:

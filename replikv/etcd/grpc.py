@@ -29,6 +29,7 @@ from replikv.etcd.messages import DecodeError, Message
 from replikv.process.logs import get_logger
 
 __all__ = [
+    "ALPN_PROTOCOLS",
     "MESSAGE_BYTES_MAX",
     "Context",
     "EncodedChunks",
@@ -46,6 +47,9 @@ __all__ = [
 
 MESSAGE_BYTES_MAX: Final = 2 * 1024 * 1024
 """etcd's message size limit: 1.5 MiB for the request plus 512 KiB of overhead."""
+
+ALPN_PROTOCOLS: Final = ("h2", "http/1.1")
+"""The protocols to offer in a TLS handshake. gRPC libraries require that h2 is negotiated."""
 
 PREFIX_BYTES: Final = 5
 """The size of the prefix before each message, which holds the compression flag and the message length."""
@@ -188,19 +192,17 @@ async def serve_grpc(
     services: Mapping[str, Mapping[str, Method]],
     listeners: list[Any],
     *,
-    tls: ssl.SSLContext | None = None,
+    tls: Callable[[], ssl.SSLContext] | None = None,
     limits: Limits | None = None,
     fallback: Callable[[Exchange], Awaitable[None]] | None = None,
     task_status: trio.TaskStatus[Any] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Serve until cancelled, then fail any open calls with UNAVAILABLE and close the listeners.
 
-    ``services`` maps each fully qualified service name to its methods by name. ``tls`` is a server-side SSL context;
-    set ``verify_mode = ssl.CERT_REQUIRED`` to require client certificates. ``fallback`` handles non-gRPC requests over
-    both HTTP/2 and HTTP/1.1.
+    ``services`` maps each fully qualified service name to its methods by name. ``tls`` returns the server-side SSL
+    context for a new connection, which must offer ``ALPN_PROTOCOLS``. ``fallback`` handles non-gRPC requests over both
+    HTTP/2 and HTTP/1.1.
     """
-    if tls is not None:
-        tls.set_alpn_protocols(["h2", "http/1.1"])
     await Http2Server(_Dispatcher(services, fallback).serve, http1=fallback, tls=tls, limits=limits).serve(
         listeners, task_status=task_status
     )

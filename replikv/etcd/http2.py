@@ -116,10 +116,10 @@ class Http2Server:
         handle: Callable[[Http2Stream], Awaitable[None]],
         *,
         http1: Callable[[Exchange], Awaitable[None]] | None = None,
-        tls: ssl.SSLContext | None = None,
+        tls: Callable[[], ssl.SSLContext] | None = None,
         limits: Limits | None = None,
     ) -> None:
-        """Create a server. ``http1`` handles requests from HTTP/1.1 clients."""
+        """Create a server. ``http1`` handles requests from HTTP/1.1 clients, and ``tls`` returns each context."""
         self._handle = handle
         self._http1 = http1
         self._tls = tls
@@ -143,7 +143,7 @@ class Http2Server:
                 stream = NoSigpipeStream(stream)
             try:
                 if self._tls is not None:
-                    stream = await _tls_handshake(stream, self._tls)
+                    stream = await _tls_handshake(stream, self._tls())
                 first = await _first_bytes(stream)
                 if self._http1 is not None and not first.startswith((PREFACE[:SNIFF_BYTES], TLS_HANDSHAKE)):
                     await serve_http1(client, self._http1, stream, first)

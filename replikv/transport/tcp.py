@@ -38,12 +38,12 @@ from replikv.transport.protection import (
     resolve_no_auth,
     variable_requires_names,
 )
-from replikv.transport.renewal import RenewalWatch
+from replikv.transport.renewal import OwnCertificate, RenewalWatch
 from replikv.transport.tls import TlsContexts
 from replikv.transport.tls_files import TlsFiles, TlsVariables
-from replikv.transport.wire import PeerConnectionError, RefusedError, UnauthenticatedError
+from replikv.transport.wire import PeerConnectionError, RefusedError, RenewalNeededError, UnauthenticatedError
 
-__all__ = ["TcpTransport", "adapt_to_single_host", "needs_loopback"]
+__all__ = ["TcpTransport", "adapt_to_single_host", "needs_loopback", "own_certificate"]
 
 HANDSHAKES_MAX: Final = 64
 """The maximum number of inbound handshakes in progress. At this limit, a new connection evicts the oldest handshake.
@@ -200,7 +200,9 @@ class TcpTransport(LinkedTransport):
         if self._tls is not None:
             # Only a peer that has been a member before can be starting in the middle of a renewal.
             hello = receiver.hello()
-            await self._renewal.reload(self._tls, may_wait=bool(hello.bound_index or hello.attributes.get(ORIGIN)))
+            await self._renewal.reload(
+                self._tls, hello, may_wait=bool(hello.bound_index or hello.attributes.get(ORIGIN))
+            )
         listeners = self._listeners = await self._listen(address)
         try:
             async with trio.open_nursery() as nursery:
@@ -292,7 +294,7 @@ class TcpTransport(LinkedTransport):
         ``settings.frame_bytes_max`` limits the frame size.
         """
         if self._tls is not None and self._nursery is None:  # otherwise, run() keeps the files up to date
-            await self._renewal.reload(self._tls)
+            await self._renewal.reload(self._tls, hello)
         theirs: list[Hello] = []
         try:
             connection = await self._dial(address, lambda: hello, CALL, theirs.append, settings.connect_timeout_s)
@@ -373,6 +375,8 @@ class TcpTransport(LinkedTransport):
                 may_retry = self._no_auth and secret is not None and isinstance(exc, UnauthenticatedError)
                 if may_retry and handshake is not None and handshake.remote_has_no_secret:
                     return await connect(None)
+                if self._renewal.own.explains(exc) and purpose == CALL:
+                    raise RenewalNeededError(str(exc)) from exc  # a new worker then waits for better files
                 raise
             return connection
 
@@ -409,6 +413,7 @@ class TcpTransport(LinkedTransport):
                 hello, purpose = await self._do_handshake(connection)
             except PeerConnectionError as error:
                 self._log.info("connection not admitted", reason=str(error))
+                self._renewal.own.explains(error)
             else:
                 if purpose != CALL:
                     self._renewal.record(hello.node_id, connection)
@@ -520,6 +525,11 @@ def adapt_to_single_host(transport: TcpTransport) -> None:
 def needs_loopback(transport: TcpTransport) -> bool:
     """Return whether a transport may listen only on loopback, because it has neither credentials nor ``no_auth``."""
     return transport._secret is None and transport._tls is None and not transport._no_auth
+
+
+def own_certificate(transport: object) -> OwnCertificate | None:
+    """Return the state of a transport's certificate, or None if it does not use TLS."""
+    return transport._renewal.own if isinstance(transport, TcpTransport) and transport._tls is not None else None
 
 
 def _admit_identified(connection: Connection, admit: Callable[[Hello], str | None], hello: Hello) -> str | None:

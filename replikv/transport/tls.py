@@ -12,13 +12,26 @@ import ssl
 from typing import Any, Final
 
 from replikv.errors import ConfigurationError
+from replikv.process.threads import run_in_thread
+from replikv.transport.addresses import parse_address
 from replikv.transport.base import Hello
 from replikv.transport.certificates import Validity
 from replikv.transport.refusals import CERTIFICATE, TLS
-from replikv.transport.tls_files import TlsFiles
+from replikv.transport.tls_files import Loaded, TlsFiles, has_ca, load_ca, load_certificate, reloaded
 from replikv.transport.wire import PeerConnectionError, RenewalNeededError, UnauthenticatedError
 
-__all__ = ["HOST", "HOST_CERTIFICATE", "TlsContexts", "TlsSession", "complete_handshake", "name_mismatch"]
+__all__ = [
+    "HOST",
+    "HOST_CERTIFICATE",
+    "TlsContexts",
+    "TlsSession",
+    "complete_handshake",
+    "describe_defect",
+    "name_mismatch",
+    "presented_validity",
+    "unverifying_context",
+    "verify_presented",
+]
 
 RECORDS_BYTES_MAX: Final = 64 * 1024
 """The maximum size of one SSLObject.read call. A single socket read rarely returns more."""
@@ -28,8 +41,14 @@ ROUNDS_MAX: Final = 4
 
 BOTH: Final = ssl.PROTOCOL_TLS
 
+ANY_HOST: Final = "localhost"
+"""The name to dial in a handshake with ourselves, if the context does not check it."""
+
 DATE_ERRORS: Final = frozenset({9, 10})
 """OpenSSL's verification codes for a certificate that is not valid yet, and for one that has expired."""
+
+ISSUER_ERRORS: Final = frozenset({2, 7, 18, 19, 20, 21})
+"""OpenSSL's verification codes for a certificate whose chain does not lead to a trusted CA."""
 
 HOST: Final = "host"
 """The attribute in which a worker or a guest names its host, whose certificate it shares."""
@@ -46,6 +65,8 @@ class TlsContexts:
 
         If ``names`` is true, each peer's certificate must match its node id.
         """
+        if isinstance(tls, TlsFiles) and not has_ca(tls):
+            raise ConfigurationError("peers verify each other's certificates, so TlsFiles needs ca=, your CA's file")
         self.files = tls if isinstance(tls, TlsFiles) else None
         self._given = None if isinstance(tls, TlsFiles) else _checked(tls)
         self._names = names
@@ -74,6 +95,68 @@ class TlsContexts:
             return TlsSession(self._contexts()[1], host, names=self._names)
         except (ValueError, ssl.SSLError) as exc:
             raise UnauthenticatedError(f"no {CERTIFICATE} can match the name {host!r}: {exc}") from exc
+
+    def reload(self, hello: Hello) -> Loaded | None:
+        """Load the files, if any, for the peer with this hello. Blocks, and raises what :func:`reloaded` does."""
+        if (files := self.files) is None:
+            return None
+        current = files._loaded
+        loaded = reloaded(files, current, _load, lambda old, new: self._objection(old, new, hello))
+        if loaded is not current:  # otherwise, this could undo the work of another peer's thread
+            files._loaded = loaded
+        return loaded
+
+    def _objection(self, current: Loaded, new: Loaded, hello: Hello) -> str:
+        """Return why other peers would accept the current files, but not the new ones.
+
+        A check that both fail does not count, because peers need not trust their own certificates. The names are
+        checked separately, so that one which was always missing does not excuse the wrong CA.
+        """
+        for identity in (None, hello):
+            if (defect := self._defect(new, identity)) and not self._defect(current, identity):
+                return describe_defect(defect)
+        return ""
+
+    def _defect(self, loaded: Loaded, hello: Hello | None) -> PeerConnectionError | None:
+        try:
+            accepting = TlsSession(loaded.accepting, None, names=self._names)
+            complete_handshake(accepting, self._dial_self(loaded.dialing, loaded.verifying, hello), hello)
+        except PeerConnectionError as exc:
+            return exc
+        return None
+
+    def _dial_self(self, dialing: ssl.SSLContext, verifying: ssl.SSLContext, hello: Hello | None) -> TlsSession:
+        with contextlib.suppress(ConfigurationError, ValueError):  # without an address, no peer can dial us
+            if hello is not None:
+                return TlsSession(dialing, parse_address(hello.address).host, names=self._names)
+        return TlsSession(verifying, ANY_HOST, names=self._names)
+
+    async def inspect(self, hello: Hello) -> tuple[Validity | None, PeerConnectionError | None]:
+        """Return the validity of the certificate in use, and the error with which this peer itself rejects it."""
+        # The sessions are created here, because an application on trio changes its contexts in this thread.
+        loaded = None if self.files is None else self.files._loaded
+        try:
+            if loaded is None:
+                dialing = self.dial(parse_address(hello.address).host)
+            else:
+                dialing = self._dial_self(loaded.dialing, loaded.verifying, hello)
+            return await run_in_thread(complete_handshake, self.accept(), dialing, hello), None
+        except ConfigurationError:
+            return None, None  # we have no address, which the application's dialing context may insist on
+        except PeerConnectionError as exc:
+            return await run_in_thread(presented_validity, self.accept()), exc
+
+
+def _load(files: TlsFiles, digests: list[bytes]) -> Loaded:
+    protocols = ssl.PROTOCOL_TLS_SERVER, ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_CLIENT
+    accepting, dialing, verifying = contexts = [ssl.SSLContext(protocol) for protocol in protocols]
+    for context in contexts:
+        context.minimum_version = ssl.TLSVersion.TLSv1_3
+        load_ca(context, files)
+        load_certificate(context, files)
+    accepting.num_tickets = 0  # a resumed session would skip the check of the certificate's expiry
+    dialing.check_hostname, verifying.check_hostname = files._check_hostname, False
+    return Loaded(digests, accepting, dialing, verifying)
 
 
 def _checked(tls: object) -> tuple[ssl.SSLContext, ssl.SSLContext]:
@@ -107,18 +190,61 @@ def _checked(tls: object) -> tuple[ssl.SSLContext, ssl.SSLContext]:
     return accepting, dialing
 
 
-def complete_handshake(accepting: TlsSession, dialing: TlsSession) -> Validity:
+def complete_handshake(accepting: TlsSession, dialing: TlsSession, hello: Hello | None = None) -> Validity | None:
     """Connect two of our own sessions in memory, and return the validity of the certificate that expires first.
 
-    This is the only way to learn it, because an SSLContext does not expose its certificate. Raises PeerConnectionError.
+    This is the only way to learn it, because an SSLContext does not expose its certificate. Raises PeerConnectionError,
+    also for a certificate that does not identify the sender of ``hello``.
     """
+    _exchange(accepting, dialing, until=(accepting, dialing))
+    if hello is not None and isinstance(refusal := accepting.identify(hello), str):
+        raise UnauthenticatedError(refusal)
+    validities = filter(None, (dialing.validity(), accepting.validity()))
+    return min(validities, key=lambda validity: validity.end, default=None)
+
+
+def verify_presented(accepting: TlsSession, verifying: ssl.SSLContext) -> Validity | None:
+    """Return the validity of the certificate that a session presents. Raises PeerConnectionError if it is rejected.
+
+    No client certificate is needed, since a TLS 1.3 client finishes its handshake before the server checks that.
+    """
+    dialing = TlsSession(verifying, ANY_HOST, names=False)
+    _exchange(accepting, dialing, until=(dialing,))
+    return dialing.validity()
+
+
+def presented_validity(accepting: TlsSession) -> Validity | None:
+    """Return the validity of the certificate that a session presents, whoever has signed it."""
+    with contextlib.suppress(PeerConnectionError):
+        return verify_presented(accepting, unverifying_context())
+    return None
+
+
+def unverifying_context() -> ssl.SSLContext:
+    """Return a dialing context that accepts any certificate, for looking at our own."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    return context
+
+
+def describe_defect(error: PeerConnectionError) -> str:
+    """Return what is wrong with a certificate that we rejected ourselves, to follow "the certificate"."""
+    cause = error.__cause__
+    if not isinstance(cause, ssl.SSLCertVerificationError):
+        return f"is not accepted ({error})"
+    if cause.verify_code in ISSUER_ERRORS:
+        return f"is not signed by a trusted CA ({cause.verify_message})"
+    return f"fails verification ({cause.verify_message})"
+
+
+def _exchange(accepting: TlsSession, dialing: TlsSession, *, until: tuple[TlsSession, ...]) -> None:
     answered = b""
     for side in (dialing, accepting) * ROUNDS_MAX:
         if (error := side.do_handshake(answered)) is not None:
             raise error
         answered = side.outgoing()
-        if dialing.established and accepting.established:
-            return min(filter(None, (dialing.validity(), accepting.validity())), key=lambda validity: validity.end)
+        if all(session.established for session in until):
+            return
     raise UnauthenticatedError(f"the {TLS} handshake did not finish")
 
 
@@ -143,7 +269,9 @@ class TlsSession:
         except ssl.SSLWantReadError:
             return None
         except ssl.SSLError as exc:
-            return _tls_error(exc)
+            error = _tls_error(exc)
+            error.__cause__ = exc
+            return error
         self.established = True
         return None
 
@@ -184,7 +312,7 @@ class TlsSession:
 
     def validity(self) -> Validity | None:
         """Return the validity period of the remote peer's certificate."""
-        return Validity.of(self._object.getpeercert() or {})
+        return Validity.of(self._object.getpeercert(binary_form=True) or b"")
 
     def identify(self, hello: Hello) -> Hello | str:
         """Check that the certificate matches the node id in ``hello``, unless ``names`` is false.

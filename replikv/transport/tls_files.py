@@ -4,7 +4,7 @@ import hashlib
 import os
 import ssl
 import stat
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
 from replikv.errors import AuthenticationError, ConfigurationError
@@ -12,7 +12,18 @@ from replikv.process.variables import parse_boolean
 from replikv.transport.refusals import CERTIFICATE
 from replikv.transport.wire import RenewalNeededError
 
-__all__ = ["TlsFileError", "TlsFiles", "TlsVariables", "without_tls_variables"]
+__all__ = [
+    "Loaded",
+    "TlsFileError",
+    "TlsFiles",
+    "TlsVariables",
+    "WorseFilesError",
+    "has_ca",
+    "load_ca",
+    "load_certificate",
+    "reloaded",
+    "without_tls_variables",
+]
 
 FILE_VARIABLES: Final = ("REPLIKV_TLS_CERT", "REPLIKV_TLS_KEY", "REPLIKV_TLS_CA")
 NAMES_VARIABLE: Final = "REPLIKV_TLS_NAMES"
@@ -27,30 +38,44 @@ class TlsFileError(ConfigurationError, AuthenticationError):
     """The TLS files cannot be loaded. This is also an AuthenticationError, so that a joining peer does not retry."""
 
 
-class _Loaded(NamedTuple):
+class WorseFilesError(Exception):
+    """The new files can be loaded, but fail a check that those in use pass."""
+
+
+class Loaded(NamedTuple):
+    """The contexts that were built from one version of the files."""
+
     digests: list[bytes]
     accepting: ssl.SSLContext
     dialing: ssl.SSLContext
+    verifying: ssl.SSLContext
+    """Like ``dialing``, but never checks a host name."""
 
 
 class TlsFiles:
-    """A peer's TLS credentials as three PEM files, for ``TcpTransport(tls=...)``.
+    """TLS credentials as PEM files, for ``TcpTransport(tls=...)`` and ``EtcdGateway(tls=...)``.
 
-    Peers that use them require TLS 1.3 and a certificate from each other. The files are read when the transport starts
-    and every five seconds after that, so replacing them is all that a renewal takes. A warning that the certificate
-    expires ends within half a minute of its renewal. See docs/security.md.
+    Peers that use them require TLS 1.3 and a certificate from each other. The files are read at startup and every five
+    seconds after that, so replacing them is all that a renewal takes. A warning that the certificate expires ends
+    within half a minute of its renewal. See docs/security.md.
 
-    If the new files cannot be loaded, for example because you have replaced the certificate but not yet its key,
-    running processes keep the last good ones, and ``doctor()`` reports the problem within 20 seconds. A member that
-    restarts while the key does not match serves its host's data but cannot write, until you correct the files.
+    Running processes keep their last good files, and ``doctor()`` reports the problem within 20 seconds, if:
 
-    The ``REPLIKV_TLS_*`` variables name these files for every ``Cluster`` and for ``replikv run``. Single-host
+    - The new files cannot be loaded, for example because you have replaced the certificate but not yet its key.
+    - The new certificate fails a check that the one in use still passes. It must be signed by a CA in the CA file, and
+      be within its validity period. A peer's must also list its address and, with ``tls_names``, its node id.
+
+    The last good files are kept only in memory. A member that restarts meanwhile serves its host's data but cannot
+    write, until you correct the files.
+
+    The ``REPLIKV_TLS_*`` variables name a peer's files for every ``Cluster`` and for ``replikv run``. Single-host
     clusters, isolated or temporary clusters in tests, and the demo ignore the variables.
 
     Args:
-        cert: this peer's certificate, followed by any intermediate certificates.
-        key: the certificate's private key, without a password.
-        ca: the certificates of the authorities to trust.
+        cert: the certificate, followed by any intermediate certificates.
+        key: the certificate's private key, without a password. This may be the same file as ``cert``.
+        ca: the certificates of the authorities to trust. An intermediate CA needs no root, and extends no trust to the
+            root's other intermediates. Peers need this file. A gateway requires client certificates if it is given.
         check_hostname: whether a dialed peer's certificate must list the host in its address.
     """
 
@@ -58,46 +83,78 @@ class TlsFiles:
         self,
         cert: str | os.PathLike[str],
         key: str | os.PathLike[str],
-        ca: str | os.PathLike[str],
+        ca: str | os.PathLike[str] | None = None,
         *,
         check_hostname: bool = True,
     ) -> None:
-        # The working directory may change. Symbolic links are not resolved, because a renewal may swap them.
-        paths = (os.path.expanduser(path) for path in (cert, key, ca))
-        self._cert, self._key, self._ca = (p if os.path.isabs(p) else os.path.join(os.getcwd(), p) for p in paths)
+        self._cert, self._key, self._ca = _absolute(cert), _absolute(key), None if ca is None else _absolute(ca)
         self._check_hostname = check_hostname
-        # Several peers and threads share this object, so the value is only ever replaced as a whole.
-        self._loaded: _Loaded | None = None
+        # The peers' contexts. Several peers and threads share this object, so they are only ever replaced as a whole.
+        self._loaded: Loaded | None = None
 
-    def _reload(self) -> None:
-        """Build new contexts if the files have changed. Blocks. Raises TlsFileError or RenewalNeededError."""
-        # If a file changes after it was hashed, the next call sees a different digest and loads it again.
-        digests = [_digest(CERTIFICATE, self._cert), _digest("key", self._key), _digest("CA certificate", self._ca)]
-        if self._loaded is None or self._loaded.digests != digests:
-            accepting, dialing = self._context(ssl.PROTOCOL_TLS_SERVER), self._context(ssl.PROTOCOL_TLS_CLIENT)
-            accepting.num_tickets = 0  # a resumed session would skip the check of the certificate's expiry
-            dialing.check_hostname = self._check_hostname
-            self._loaded = _Loaded(digests, accepting, dialing)
+    def _digests(self) -> list[bytes]:
+        """Hash the files. Blocks. Raises TlsFileError."""
+        paths = {CERTIFICATE: self._cert, "key": self._key, "CA certificate": self._ca}
+        return [_digest(what, path) for what, path in paths.items() if path is not None]
 
-    def _context(self, protocol: int) -> ssl.SSLContext:
-        context = ssl.SSLContext(protocol)
-        context.minimum_version, context.verify_mode = ssl.TLSVersion.TLSv1_3, ssl.CERT_REQUIRED
-        try:
-            context.load_verify_locations(self._ca)
-        except OSError as exc:
-            raise TlsFileError(f"cannot load the CA certificate {self._ca!r}, which must be PEM: {exc}") from exc
-        try:
-            context.load_cert_chain(self._cert, self._key, password="")  # never prompt for a password
-        except OSError as exc:
-            if isinstance(exc, ssl.SSLError) and exc.reason in _MISMATCHES:
-                raise RenewalNeededError(
-                    f"the {CERTIFICATE} {self._cert!r} does not match the key {self._key!r}: install a matching pair"
-                ) from exc
-            raise TlsFileError(
-                f"cannot load the certificate {self._cert!r} with the key {self._key!r}; both must be PEM, and the key"
-                f" must have no password: {exc}"
+
+def reloaded(
+    files: TlsFiles,
+    current: Loaded | None,
+    load: Callable[[TlsFiles, list[bytes]], Loaded],
+    objection: Callable[[Loaded, Loaded], str],
+) -> Loaded:
+    """Return the contexts to use from now on. Blocks. Raises TlsFileError, RenewalNeededError or WorseFilesError.
+
+    ``objection`` gets the current and the new contexts, and returns any reason to keep the current ones. It is asked
+    again on every call, since its answer changes when a certificate expires or becomes valid.
+    """
+    # If a file changes after it was hashed, the next call sees a different digest and loads it again.
+    digests = files._digests()
+    if current is not None and current.digests == digests:
+        return current
+    new = load(files, digests)
+    if current is not None and (reason := objection(current, new)):
+        raise WorseFilesError(f"the {CERTIFICATE} in {files._cert!r} {reason}")
+    return new
+
+
+def has_ca(files: TlsFiles) -> bool:
+    """Return whether the files include a CA file."""
+    return files._ca is not None
+
+
+def load_ca(context: ssl.SSLContext, files: TlsFiles) -> None:
+    """Make the context require a certificate from one of the CAs, if there is a CA file. Raises TlsFileError."""
+    if files._ca is None:
+        return
+    context.verify_mode = ssl.CERT_REQUIRED
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as in Go, and thus etcd, a chain may end before its root
+    try:
+        context.load_verify_locations(files._ca)
+    except OSError as exc:
+        raise TlsFileError(f"cannot load the CA certificate {files._ca!r}, which must be PEM: {exc}") from exc
+
+
+def load_certificate(context: ssl.SSLContext, files: TlsFiles) -> None:
+    """Make the context present the certificate. Raises TlsFileError, or RenewalNeededError for a mismatched key."""
+    try:
+        context.load_cert_chain(files._cert, files._key, password="")  # never prompt for a password
+    except OSError as exc:
+        if isinstance(exc, ssl.SSLError) and exc.reason in _MISMATCHES:
+            raise RenewalNeededError(
+                f"the {CERTIFICATE} {files._cert!r} does not match the key {files._key!r}: install a matching pair"
             ) from exc
-        return context
+        raise TlsFileError(
+            f"cannot load the certificate {files._cert!r} with the key {files._key!r}; both must be PEM, and the key"
+            f" must have no password: {exc}"
+        ) from exc
+
+
+def _absolute(path: str | os.PathLike[str]) -> str:
+    """The working directory may change. Symbolic links are not resolved, because a renewal may swap them."""
+    expanded = os.path.expanduser(path)
+    return expanded if os.path.isabs(expanded) else os.path.join(os.getcwd(), expanded)
 
 
 def _digest(what: str, path: str) -> bytes:
@@ -127,7 +184,7 @@ class TlsVariables(TlsFiles):
         wants_names = parse_boolean(values.get(NAMES_VARIABLE, ""))
         return cls(values) if wants_names or values.keys() & FILE_VARIABLES else None
 
-    def _reload(self) -> None:
+    def _digests(self) -> list[bytes]:
         if missing := [name for name in FILE_VARIABLES if not self._values.get(name)]:
             raise TlsFileError(
                 f"TLS needs a file in {' and '.join(missing)}; set all of {', '.join(FILE_VARIABLES)}, or unset"
@@ -136,7 +193,7 @@ class TlsVariables(TlsFiles):
         for name in (NAMES_VARIABLE, CHECK_HOSTNAME_VARIABLE):
             if (text := self._values.get(name)) and parse_boolean(text) is None:
                 raise TlsFileError(f"{name}: {text!r} is neither true nor false")
-        super()._reload()
+        return super()._digests()
 
 
 def without_tls_variables(environment: Mapping[str, str]) -> dict[str, str]:

@@ -429,7 +429,7 @@ async def test_pings_do_not_keep_an_unauthenticated_client_connected(autojump_cl
 
 
 async def test_a_tls_handshake_times_out(autojump_clock):
-    async with serving({}, tls=ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)) as listener:
+    async with serving({}, tls=lambda: ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)) as listener:
         stream = listener.connect()
         await stream.send_all(b"\x16\x03")
         assert b"" == await stream.receive_some()

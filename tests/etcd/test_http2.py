@@ -13,7 +13,7 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from replikv.etcd import http2
-from replikv.etcd.grpc import serve_grpc, unary
+from replikv.etcd.grpc import ALPN_PROTOCOLS, serve_grpc, unary
 from replikv.etcd.rpc import KeyValue, RangeRequest, RangeResponse
 
 RANGE = "/test.KV/Range"
@@ -287,7 +287,8 @@ def contexts(*, client_has_certificate):
     for context in server, client:
         AUTHORITY.configure_trust(context)
     server.verify_mode = ssl.CERT_REQUIRED
-    client.set_alpn_protocols(["h2", "http/1.1"])
+    for context in server, client:
+        context.set_alpn_protocols(ALPN_PROTOCOLS)
     return server, client
 
 
@@ -297,7 +298,7 @@ async def test_mutual_tls_works_and_negotiates_h2():
     listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
     port = listeners[0].socket.getsockname()[1]
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(lambda: serve_grpc(SERVICES, listeners, tls=accepting))
+        nursery.start_soon(lambda: serve_grpc(SERVICES, listeners, tls=lambda: accepting))
         stream = trio.SSLStream(
             await trio.open_tcp_stream("127.0.0.1", port), dialing, server_hostname="localhost", https_compatible=True
         )
@@ -310,7 +311,7 @@ async def test_mutual_tls_works_and_negotiates_h2():
 async def test_a_client_without_certificate_is_refused(caplog):
     """The log gives the reason."""
     accepting, dialing = contexts(client_has_certificate=False)
-    async with serving(SERVICES, tls=accepting) as listener:
+    async with serving(SERVICES, tls=lambda: accepting) as listener:
         stream = trio.SSLStream(listener.connect(), dialing, server_hostname="localhost", https_compatible=True)
         with contextlib.suppress(trio.BrokenResourceError):
             assert await stream.receive_some() == b""

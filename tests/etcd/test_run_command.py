@@ -105,7 +105,7 @@ def test_invalid_arguments_exit_with_1_and_an_explanation(arguments, expected, t
         ("dir = 'a'", "unknown argument 'dir'; choose from address, data-dir"),
         ("a", "is not valid TOML: "),
         ("data-dir = 'a'\netcd = '127.0.0.1:0'\n[users.ann]", "the user 'ann' needs a password"),
-        ("data-dir = 'a'\netcd = '127.0.0.1:0'\netcd-cert = 'no.pem'", "cannot load the certificate no.pem"),
+        ("data-dir = 'a'\netcd = '127.0.0.1:0'\netcd-cert = 'no.pem'", "cannot read the TLS certificate"),
         ("data-dir = 'a'\netcd = '127.0.0.1:0'\netcd-client-ca = 'ca.pem'", "need --etcd-cert"),
         ("data-dir = 'a'\nset = { keys = 1 }", "--set keys=1: unknown setting 'keys'"),
         ("data-dir = 'a'\nnode-id = 'a'\naddress = '127.0.0.1:2'\njoin = ['1']", "'1'"),

@@ -39,11 +39,15 @@ class Credentials:
     def trust(self, *authorities: trustme.CA) -> None:
         _swap(self.ca, b"".join(authority.cert_pem.bytes() for authority in authorities))
 
-    def renew(self, *, names=None, also=(), days_left=300, authority=AUTHORITY, with_key=True) -> None:
+    def renew(self, *, names=None, also=(), days_old=300, days_left=300, authority=AUTHORITY, with_key=True) -> None:
         now = datetime.datetime.now(datetime.UTC)
         names = names or (self._name, *(f"127.0.0.{number}" for number in range(1, 6)))
         self._issued = authority.issue_cert(
-            *names, *also, not_before=now - 300 * DAY, not_after=now + days_left * DAY, key_type=trustme.KeyType.ECDSA
+            *names,
+            *also,
+            not_before=now - days_old * DAY,
+            not_after=now + days_left * DAY,
+            key_type=trustme.KeyType.ECDSA,
         )
         _swap(self.cert, self._issued.cert_chain_pems[0].bytes())
         if with_key:

@@ -9,7 +9,7 @@ from certificates import contexts
 
 from replikv import Cluster, Settings, TcpTransport
 from replikv.demo.ports import HOST, free_ports
-from replikv.transport.certificates import Validity, expiry_warning
+from replikv.transport.certificates import Validity, expiry_warning, format_time
 from replikv.transport.tls import TlsContexts, complete_handshake
 from replikv.transport.wire import RenewalNeededError
 
@@ -35,6 +35,18 @@ def test_the_expiry_warning_begins_in_time(life_days: float, left_days: float, w
     end_s = 335 * DAY_S
     told = expiry_warning("a", Validity(end_s - life_days * DAY_S, end_s), end_s - left_days * DAY_S)
     assert words is None if told is None else words is not None and words in told
+
+
+@pytest.mark.parametrize("year", [2049, 2050, 9999])
+def test_both_encodings_of_a_year_are_read(year: int) -> None:
+    end = datetime.datetime(year, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
+    assert (LONG_AGO.timestamp(), end.timestamp()) == own_validity(contexts(not_before=LONG_AGO, not_after=end))
+    assert f"{year}-12-31 23:59 UTC" == format_time(end.timestamp())
+
+
+@pytest.mark.parametrize("der", [b"", b"0", b"0\x00", b"0\x84\xff", b"0\x020\x00"])
+def test_a_malformed_certificate_has_no_validity(der: bytes) -> None:
+    assert None is Validity.of(der)
 
 
 def own_validity(pair):

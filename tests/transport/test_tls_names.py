@@ -115,13 +115,21 @@ async def test_a_rejected_command_without_data_raises_while_a_host_is_down(hosts
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("fault", ["secret", "name"])
-async def test_a_rejected_command_beside_its_hosts_peer_raises_while_a_host_is_down(hosts, fault):
+async def test_a_rejected_command_beside_its_hosts_peer_raises_while_a_host_is_down(hosts):
     clusters = await hosts.start_all(NAMES)
     await clusters["web"].shutdown()
-    with pytest.raises(AuthenticationError, match=REJECTIONS[fault]):
-        async with rejected_command(hosts, fault).connect(timeout_s=3):
+    with pytest.raises(AuthenticationError, match=REJECTIONS["secret"]):
+        async with rejected_command(hosts, "secret").connect(timeout_s=3):
             pass
+
+
+@pytest.mark.slow
+async def test_a_command_that_rejects_its_own_certificate_reads_its_hosts_data(hosts):
+    """It is in the same position as a new worker after a bad renewal."""
+    await hosts.start_all(NAMES)
+    async with rejected_command(hosts, "name").connect(timeout_s=3) as command:
+        assert (1, False) == (command.store["k"], command.ready())
+        assert "rejects its own certificate" in command.doctor()[0]
 
 
 @pytest.mark.slow

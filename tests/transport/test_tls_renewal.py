@@ -4,11 +4,12 @@ process.
 
 import contextlib
 import dataclasses
+import time
 
 import pytest
 import structlog.testing
 import trio
-from support.credentials import AUTHORITY, OTHER_AUTHORITY
+from support.credentials import AUTHORITY, DAY, OTHER_AUTHORITY
 from support.polling import until
 from support.tls_hosts import QUICK, TlsHosts, finding
 
@@ -30,6 +31,18 @@ async def until_presented(hosts, name, extra_name):
                 if extra_name in await hosts.presented(name, asker="c"):
                     return
             await trio.sleep(0.05)
+
+
+async def outlive_certificate(files, cluster):
+    """Let the certificate in use expire, since an expired one is not loaded. OpenSSL reads the real clock."""
+    for seconds in (2, 8, 32):
+        files.renew(days_left=seconds / DAY.total_seconds())
+        await until(lambda: cluster.status().certificate_expiry_time < time.time() or finding(cluster, "keeps using"))
+        if not finding(cluster, "keeps using"):
+            return
+        files.renew()  # the machine was too slow
+        await until(lambda: not finding(cluster, "keeps using"))
+    pytest.fail("each certificate expired before it was loaded")
 
 
 async def test_every_host_warns_of_an_expiring_certificate_until_it_is_renewed(hosts):
@@ -103,7 +116,7 @@ async def test_the_ca_can_be_replaced_without_a_restart(hosts):
 
 
 async def test_a_new_worker_with_an_expired_certificate_serves_its_hosts_data_and_recovers(hosts):
-    """The host's peer keeps its quorum, because its connections outlive the certificate."""
+    """The host's peer keeps its quorum, because it keeps its last good files."""
     first = (await hosts.start_all())["a"]
     hosts.files["a"].renew(days_left=-1)
     await until(lambda: finding(first, "has expired"))
@@ -125,9 +138,10 @@ async def test_a_new_worker_with_an_expired_certificate_serves_its_hosts_data_an
 @pytest.mark.parametrize("workers", [True, False])
 async def test_a_host_restarts_with_its_data_when_every_certificate_has_expired(hosts, workers):
     clusters = await hosts.start_all(workers=workers)
-    for files in hosts.files.values():
-        files.renew(days_left=-1)
-    await until(lambda: all(finding(cluster, "has expired") for cluster in clusters.values()))
+    async with trio.open_nursery() as nursery:
+        for name, cluster in clusters.items():
+            nursery.start_soon(outlive_certificate, hosts.files[name], cluster)
+    await until(lambda: all("has expired" in "".join(cluster.doctor()[:1]) for cluster in clusters.values()))
     await clusters["a"].shutdown()
     restarted = await hosts.start("a", workers=workers)
     assert 1 == restarted.store["k"]
@@ -152,17 +166,14 @@ async def test_a_process_without_data_fails_with_an_expired_certificate(hosts, t
 
 @pytest.mark.slow
 async def test_a_worker_that_has_to_rejoin_waits_for_the_renewal(hosts):
-    clusters = await hosts.start_all()
+    await hosts.start_all()
     worker = await hosts.start("a")
     await worker.wait_ready()
-    for files in hosts.files.values():
-        files.renew(days_left=-1)
-    await until(lambda: all(finding(each, "has expired") for each in (worker, *clusters.values())))
+    await outlive_certificate(hosts.files["a"], worker)
     worker._runner.peer.supervisor.runtime.decisions._decide(Rejoin("it was removed for being unreachable"))
     await until(lambda: finding(worker, "joining for") and finding(worker, "expired"))
     assert 1 == worker.store["k"]
-    for files in hosts.files.values():
-        files.renew()
+    hosts.files["a"].renew()
     await worker.wait_ready()
     assert await worker.store.put("k", 2)
 

@@ -22,7 +22,7 @@ def status(peer: ControlClient, as_json: bool) -> None:
     if as_json:
         write_json(info)
         return
-    leader = info["leader"] or "nobody"
+    leader, expiry = info["leader"] or "nobody", info.get("certificate_expiry_time")  # 0.7.0 does not report it
     summary = table("", "")
     summary.show_header = False
     for name, text in {
@@ -32,6 +32,7 @@ def status(peer: ControlClient, as_json: bool) -> None:
         "log": f"entries {info['first_index']:,} to {info['last_index']:,}, applied {info['applied_index']:,}",
         "cluster": info["cluster_id"],
         **({"backup": _last_backup(info)} if info["backup_location"] else {}),
+        **({"tls": f"certificate valid until {format_time(expiry)} UTC"} if expiry is not None else {}),
     }.items():
         summary.add_row(Text(name, "dim"), Text(printable(text)))
     screen = console()

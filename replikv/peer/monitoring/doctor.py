@@ -235,6 +235,8 @@ def _diverged(seen: Observations) -> Iterator[str]:
 
 
 def _unreachable_members(seen: Observations) -> Iterator[str]:
+    if seen.certificate_is_rejected:
+        return  # the other members may well be healthy
     named = (
         {node_id for _, _, missing in _lost_majorities(seen) for node_id in missing} if _needs_quorum(seen) else set()
     )
@@ -527,9 +529,12 @@ def _without_disk(seen: Observations) -> set[str]:
 def _is_misconfigured(seen: Observations) -> bool:
     """Return whether this peer, rather than the other members, is misconfigured.
 
-    This is assumed if its configuration conflicts with at least two other members and matches none.
+    This is known if it rejects its own certificate. Otherwise, it is assumed if its configuration conflicts with at
+    least two other members and matches none.
     """
     mismatches = _mismatches(seen)
+    if seen.certificate_is_rejected and any(each.cause is Cause.TLS for each in mismatches.values()):
+        return True
     matching = {contact.node_id for contact in seen.contacts if contact.connected} - mismatches.keys()
     return bool(mismatches) and len(mismatches) + len(_misdialed(seen)) > 1 and not matching
 
@@ -598,6 +603,8 @@ def _silence(seen: Observations, node_ids: Iterable[str]) -> str:
 def _quorum_remedy(seen: Observations, missing: Collection[str]) -> str:
     if set(missing) <= {*_mismatches(seen), *_misdialed(seen)}:
         return f"{'it is up but does' if len(missing) == 1 else 'they are up but do'} not match {seen.node_id}"
+    if seen.certificate_is_rejected:
+        return f"correct the certificate of {seen.node_id} first"
     them = "it" if len(missing) == 1 else "them"
     network = f"repair the network between {them} and {seen.node_id}"
     if seen.recovers_after_s < math.inf:

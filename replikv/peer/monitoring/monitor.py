@@ -94,7 +94,8 @@ class Monitor:
                 return dataclasses.replace(copied, leader_for_s=copied.leader_for_s + waited_s)
             runtime, health = self._supervisor.runtime, self._supervisor.health
             leader_for_s = 0.0 if health is None else health.leader_for_s
-            return status_of(runtime.identity, runtime.driver, self._supervisor.backup, leader_for_s=leader_for_s)
+            backup, certificate = self._supervisor.backup, self._supervisor.certificate
+            return status_of(runtime.identity, runtime.driver, backup, certificate, leader_for_s=leader_for_s)
 
         return self._access.call(read, self._settings.election_timeout_s)
 

@@ -117,6 +117,8 @@ class Observations:
     """Members that reject this peer, by node id."""
     refused: Mapping[str, Rejection] = field(default_factory=dict)
     """Members that this peer rejects, by node id."""
+    certificate_is_rejected: bool = False
+    """Whether this peer knows that its own certificate makes new connections fail."""
 
     backup_failures: Mapping[str, str] = field(default_factory=dict)
     """Maps each member whose continuous backup is failing, including this peer, to the reason."""

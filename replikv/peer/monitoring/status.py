@@ -9,6 +9,7 @@ from replikv.peer.monitoring.unavailability import unreachable_voters
 from replikv.peer.snapshots.continuous import ContinuousBackup
 from replikv.raft.roles import Role
 from replikv.storage.base import Identity
+from replikv.transport.renewal import OwnCertificate
 
 __all__ = ["Member", "Progress", "Status", "status_of"]
 
@@ -68,9 +69,18 @@ class Status:
     """Where this peer writes continuous backups, without credentials. Empty if it writes none, as in a worker."""
     last_backup_time: float | None = None
     """The Unix time of the cluster's newest continuous backup, as of this peer's last check, or None."""
+    certificate_expiry_time: float | None = None
+    """The Unix time at which the TLS certificate that this peer is using expires, or None without TLS."""
 
 
-def status_of(identity: Identity, driver: Driver, backup: ContinuousBackup | None, *, leader_for_s: float) -> Status:
+def status_of(
+    identity: Identity,
+    driver: Driver,
+    backup: ContinuousBackup | None,
+    certificate: OwnCertificate | None,
+    *,
+    leader_for_s: float,
+) -> Status:
     """Return the peer's current status."""
     raft = driver.node.raft
     membership = driver.admission.membership
@@ -115,4 +125,5 @@ def status_of(identity: Identity, driver: Driver, backup: ContinuousBackup | Non
         origin=driver.admission.origin,
         backup_location=backup.location.name if backup else "",
         last_backup_time=backup.last_created.timestamp() if backup and backup.last_created else None,
+        certificate_expiry_time=certificate.validity.end if certificate and certificate.validity else None,
     )
