@@ -4,7 +4,6 @@ import contextlib
 import difflib
 import os
 import types
-from collections import deque
 from collections.abc import Container, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -26,12 +25,12 @@ from replikv.introspection.fields import (
 from replikv.live_settings.assignments import assigned_fields, literal_of
 from replikv.live_settings.attribution import current_attribution
 from replikv.live_settings.caches import guard_caches
+from replikv.live_settings.collected import BoundSecrets
 from replikv.live_settings.credentials import NOT_SECRET, Credentials, is_credential
 from replikv.live_settings.libraries import template_of
 from replikv.live_settings.literals import as_written
 from replikv.live_settings.misreadings import misreadings
 from replikv.live_settings.objects import attributes_of, same, update_in_place
-from replikv.live_settings.quotations import credential_texts, declared_texts
 from replikv.live_settings.stored import Stored, StoredValues
 from replikv.live_settings.templates import Version
 from replikv.live_settings.unknown_entries import UnknownEntry, unknown_entries
@@ -43,13 +42,7 @@ __all__ = ["Binding", "BoundField", "Refusal", "Values"]
 type Values = Mapping[str, bytes | None]
 """Maps each key to its encoded value, or to None if the key is absent."""
 
-type _Secrets = dict[str, tuple[list[Any], list[Any]]]
-"""Maps the key of each field that has any to its declared secrets and its credentials."""
-
 REASON_CHARACTERS_MAX: Final = 300
-
-FORMER_SECRETS_MAX: Final = 64
-"""How many replaced secrets are remembered for redaction. A connection pool may still be using an old password."""
 
 
 class BoundField(NamedTuple):
@@ -114,7 +107,7 @@ class Binding:
         """Maps the key of every field, live or not, to the field. A nested object precedes its fields."""
         self.secrets: dict[str, object] = {}
         """Maps the key of each secret field to its original value."""
-        self._opaque: set[str] = set()
+        self.opaque: set[str] = set()
         """The keys of the fields that are secret as a whole, and not just because they contain secrets."""
         self.spellings: dict[str, str] = {}
         """Maps alternative spellings of each field's key to the real key. The alternatives are lowercase versions of
@@ -123,8 +116,7 @@ class Binding:
         names = {self.key_of((*one.path[:-1], one.field.argument)): one for one in self.fields.values()} | self.fields
         exempt = [key for key, one in names.items() if _is_marked_not_secret(one.field)]
         self.credentials = Credentials(self.prefix, {key: _is_credential(one) for key, one in names.items()}, exempt)
-        self._first_secrets = self._secrets_of(settings)
-        self._first_searched: set[str] = set()
+        self.collected = BoundSecrets(self)
         self._names = {name for one in self.fields.values() for name in (one.path[-1], one.field.argument)}
         self.paths = self.select(fields)
         """Maps the key of each live field to its attribute path, in the order of ``fields``."""
@@ -146,7 +138,6 @@ class Binding:
         self.sequence = 0
         """A sequence lock that advances with every update. It is odd while the object may not match ``_shown``."""
         self._assignments: list[str] = []
-        self._former_secrets: deque[set[str]] = deque(maxlen=FORMER_SECRETS_MAX)
         # The values that tests have overridden, outermost first.
         self._overrides: list[dict[str, Any]] = []
 
@@ -163,8 +154,8 @@ class Binding:
             for spelling in ("__".join(path), variables + "__".join(path), "__".join((*above, field.argument))):
                 self.spellings[(self.prefix + spelling).lower()] = key
             if hidden or not field.shown or any(map(is_unresolved, types_in(field.type_with(value)))):
-                self._opaque.add(key)
-            if key in self._opaque or is_secret(field.type_with(value)) or holds_secret(value):
+                self.opaque.add(key)
+            if key in self.opaque or is_secret(field.type_with(value)) or holds_secret(value):
                 self.secrets[key] = value
             if is_nested:
                 self._add_fields(nested, value, path, (*within, kind), hidden=hidden or not field.shown)
@@ -334,7 +325,7 @@ class Binding:
 
         ``revealed`` has the result of :meth:`_reveals` for each value that the validator was given.
         """
-        first = list(self._first_secrets.values())
+        first = self.collected.first
         with contextlib.suppress(RecursionError):
             if not self._quotes(reason, first, first) and not any(revealed):
                 return error_text(reason)[:REASON_CHARACTERS_MAX]
@@ -424,17 +415,14 @@ class Binding:
         names = {name for name in {*shown, *wanted} if wanted.get(name, MISSING) is not shown.get(name, MISSING)}
         before = self._shown.inputs
         names |= {n for n in wanted.keys() - names if not same(before.get(n, MISSING), made.inputs.get(n, MISSING))}
-        # This cannot wait until an error is displayed, because every replaced value would have to be kept until then.
-        with contextlib.suppress(RecursionError):
-            old = self._searched(self._secrets_of(self.settings, made.settings))
-            if old and (replaced := old - self._searched(self._secrets_of(made.settings, self.settings))):
-                self._former_secrets.append(replaced)
+        self.collected.before_update(made.settings)
         self.sequence += 1
         try:
             update_in_place(self.settings, made.settings, names)
             self._shown = made
         finally:
             self.sequence += 1
+        self.collected.refresh()
 
     def assignments(self, bound: Container[int]) -> list[str]:
         """Return a message for each live field that the application has assigned a different value to. Thread-safe.
@@ -455,32 +443,9 @@ class Binding:
             self._assignments = list(found.values())
         return self._assignments
 
-    def _secrets_of(self, settings: object, other: object = None) -> _Secrets:
-        """Return the secrets and credentials in a version of the object, except in fields it shares with another."""
-        found: _Secrets = {}
-        for key, one in self.fields.items():
-            value = self.value_at(one.path, settings)
-            is_covered = one.is_nested and type(value) is type(one.initial)  # by the keys of its own fields
-            theirs = MISSING if other is None else self.value_at(one.path, other)
-            if not is_covered and value is not theirs:
-                found[key] = [value] if key in self.secrets else [], self.credentials.held_by(key, value, theirs)
-        return {key: lists for key, lists in found.items() if any(lists)}
-
-    def _searched(self, secrets: _Secrets) -> set[str]:
-        found: set[str] = set()
-        for key, (declared, credentials) in secrets.items():
-            found |= declared_texts(declared, is_opaque=key in self._opaque)
-            found |= credential_texts(credentials, key if self.credentials.fields[key] else "")
-        return found
-
     def known_secrets(self) -> list[object]:
         """Return the original, recent and current secrets and credentials. Thread-safe."""
-        return [*self._first_secrets.values(), *self._secrets_of(self.settings).values(), *self._former_secrets.copy()]
-
-    def searched_in_errors(self) -> set[str]:
-        """Return the parts of :meth:`known_secrets` that an error must not quote. Thread-safe."""
-        self._first_searched = self._first_searched or self._searched(self._first_secrets)
-        return self._first_searched.union(self._searched(self._secrets_of(self.settings)), *self._former_secrets.copy())
+        return self.collected.known()
 
 
 def _is_credential(one: BoundField) -> bool | None:

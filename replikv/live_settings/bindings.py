@@ -223,7 +223,7 @@ class Bindings:
 
     def redact(self, error: BaseException | str) -> str:
         """Return an error as text without these bindings' secrets. See :func:`error_text`. Thread-safe."""
-        return error_text(error, self)
+        return error_text(error, self._index.secrets)
 
     def knows_secrets_of(self, keyspace: Keyspace) -> bool:
         """Return whether the objects have the settings that a replica has, so that :meth:`redact` masks its secrets.

@@ -76,6 +76,7 @@ class EffectiveValues:
         refusals = {key: self._apply({key: value}) for key, value in self._differences(self._stored).items()}
         self._refusals.clear()
         self.refused = {key: self.binding.explain(one) for key, one in refusals.items() if one is not None}
+        self.binding.collected.set_rejected({key: one for key in self.refused if (one := self._stored[key])})
 
     def last_change(self, keyspace: Keyspace) -> int:
         """Return the revision of the latest retained put or deletion of any live field, or 0."""

@@ -1,7 +1,7 @@
 """Turns the findings of a process that starts with certain values into the problems that the check reports."""
 
 import decimal
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final, NamedTuple
 
 from replikv.cli.checking.sources import Source
@@ -58,7 +58,7 @@ def problems_of(application: Registrations, source: Source) -> Iterator[Problem]
     for binding in application.bindings:
         effective = EffectiveValues(binding)
         effective.read(source.keyspace)
-        yield from _value_problems(effective, source)
+        yield from _value_problems(effective, source, application.bindings.redact)
         for key in checked_keys(binding, source):
             if reason := application.bindings.unknown(key):
                 yield Problem("unknown_key", key, reason)
@@ -67,7 +67,7 @@ def problems_of(application: Registrations, source: Source) -> Iterator[Problem]
     yield from (Problem("application", None, reason) for reason in application.callbacks.unmatched())
 
 
-def _value_problems(effective: EffectiveValues, source: Source) -> Iterator[Problem]:
+def _value_problems(effective: EffectiveValues, source: Source, mask: Callable[[str], str]) -> Iterator[Problem]:
     binding = effective.binding
     stored = {key: one.plain for key in binding.paths if (one := effective.stored(key)) is not None}
     # The new class may not know that a value is a secret, and its validators may quote it.
@@ -81,7 +81,8 @@ def _value_problems(effective: EffectiveValues, source: Source) -> Iterator[Prob
             own = [stored.get(key)] if key in source.secrets else []  # even the names in it may be secret
             yield Problem("computed" if kind == "computed" else "unknown_entry", key, _redacted(key, reason, own))
             continue
-        text = _redacted(key, reason, secrets.values())
+        # A validator can also quote a secret of another object.
+        text = _redacted(key, mask(reason.removeprefix(f"{key}: ")), secrets.values())
         if key not in secrets and not binding.is_hidden(key) and _is_quotable(stored.get(key)):
             text += f", but {stored[key]} is {'in the file' if source.is_handwritten else 'stored'}"
         yield Problem(kind, key, text)

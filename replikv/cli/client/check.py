@@ -62,7 +62,7 @@ def check(
     isolated only if it inherits the environment.
 
     The output never quotes secrets, credentials, or the value of a key that has no field. If the import fails, the
-    error masks the credentials in the environment and in pydantic's input, but not a secret that has an ordinary name.
+    error shows the exception's type and location, but hides every value in its message.
 
     Typed maps, objects that are bound after the import, and job schedules that come from a setting are not checked. It
     is an error if the module binds nothing, or if none of the file's keys is under a bound prefix. A cluster with

@@ -6,7 +6,6 @@ Whatever stores, shows or logs the text of an application's exception passes it 
 import collections
 import contextlib
 import functools
-import json
 import re
 import traceback
 import types
@@ -16,10 +15,14 @@ from typing import Any, Final, Protocol
 
 from replikv.introspection.conversion import interpretations, may_be_json
 from replikv.introspection.fields import ATOMS, fields_of, is_secret, library_of
+from replikv.masking.search import FRAGMENT_CHARACTERS_MIN, SHORT_CHARACTERS_MAX, SecretSet, is_short
 from replikv.process.logs import describe
 
 __all__ = [
+    "FRAGMENT_CHARACTERS_MIN",
     "HIDDEN",
+    "SHORT_CHARACTERS_MAX",
+    "SecretSet",
     "error_text",
     "holds_secret",
     "parts_of",
@@ -35,12 +38,6 @@ HIDDEN: Final = "**********"
 
 _ALL_HIDDEN: Final = "the error is hidden because it may contain a secret"
 
-SHORT_CHARACTERS_MAX: Final = 3
-"""The maximum length of a "short" secret. Such secrets are likely to appear inside other words or numbers by chance."""
-
-FRAGMENT_CHARACTERS_MIN: Final = 12
-"""The length from which the start or the end of a secret is hidden too. Many error messages abbreviate long values."""
-
 ERROR_CHARACTERS_MAX: Final = 32_000
 """How much of an exception is kept. Masking runs in an event loop, and an error may quote a whole response body."""
 
@@ -52,11 +49,6 @@ _URL_PASSWORD: Final = re.compile(
     r"""(://(?!\[)(?:(?!"[,}\]])[^\s/:]){0,200}:)(?!\d+(?:[/,?]|["'][,)}\]]|$))\S{1,1000}@"""
 )
 
-_GROUP_MARGIN: Final = re.compile(r"\n( {2,24}\| )")  # a traceback shows ten levels of groups
-
-_TOKEN: Final = re.compile(r"[A-Za-z0-9_.~+/=-]*")
-"""The usual form of a key, of which a table may have thousands. Only a URL escapes any of these characters."""
-
 _COLLECTIONS: Final = (list, tuple, set, frozenset, collections.deque)
 
 _DICTS: Final = (dict, frozendict, types.MappingProxyType, collections.ChainMap, collections.UserDict)
@@ -66,27 +58,24 @@ type _KeyTest = Callable[[Any, Any], bool] | None
 
 
 class HasSecrets(Protocol):
-    """A bound settings object."""
+    """The settings objects that are bound to a cluster."""
 
-    def searched_in_errors(self) -> set[str]:
-        """Return the texts that an error must not quote."""
+    def find(self, text: str) -> bytearray | None:
+        """Implement :meth:`SecretSet.find`, or return None if the secrets cannot be determined."""
 
 
-def error_text(error: BaseException | str, bindings: Iterable[HasSecrets] = ()) -> str:
+def error_text(error: BaseException | str, secrets: HasSecrets | None = None) -> str:
     """Return an error as text that is safe to store, show or log. Thread-safe.
 
-    The passwords in URLs and the secrets and credentials of the bindings are replaced with the placeholder. An
-    exception is described by the start of its type, message and notes, while a text is kept whole. Shorten the result,
-    never the argument, because a secret that is cut in two is no longer recognized.
+    The passwords in URLs and the given secrets are replaced with the placeholder. An exception is described by the
+    start of its type, message and notes, while a text is kept whole. Shorten the result, never the argument, because a
+    secret that is cut in two may no longer be recognized.
     """
     text = error if isinstance(error, str) else _formatted(error)
     length = len(text) if isinstance(error, str) else ERROR_CHARACTERS_MAX  # a traceback ends with its main point
     if not (text := text[: length + _LOOKAHEAD_CHARACTERS]):
         return ""
-    try:
-        secrets = set[str]().union(*(binding.searched_in_errors() for binding in bindings))
-        hidden = _find(*_index(secrets, text), text)
-    except RecursionError:
+    if (hidden := bytearray(len(text)) if secrets is None else secrets.find(text)) is None:
         return _ALL_HIDDEN
     # Both kinds are found in the original text. Replacing one kind first could make the other unrecognizable.
     for url in _URL_PASSWORD.finditer(text) if "@" in text else ():
@@ -126,13 +115,9 @@ def holds_secret(value: Any) -> bool:
     return False
 
 
-def _is_short(secret: str) -> bool:
-    return len(secret) <= SHORT_CHARACTERS_MAX and secret.isascii() and (secret.isdigit() or secret.isalpha())
-
-
 def quotes(reason: str, secret: str) -> bool:
     """Return whether a message contains a secret."""
-    if _is_short(secret):
+    if is_short(secret):
         return secret in reason and ("\\" in reason or secret in re.findall("[0-9]+|[A-Za-z]+", reason))
     return bool(secret) and (secret in reason or repr(secret)[1:-1] in reason)
 
@@ -158,29 +143,17 @@ def texts_of(value: Any, *, keys: bool = False) -> Iterator[str]:
 
 
 def redact(text: str, secrets: Iterable[object]) -> str:
-    """Replace each of the secrets in a text with a placeholder, including its quoted and URL-encoded forms."""
-    return redactor(secrets, only_for=text)(text)
+    """Replace each of the secrets in a text with a placeholder, including its escaped and abbreviated forms."""
+    return redactor(secrets)(text)
 
 
-def redactor(secrets: Iterable[object], only_for: str = "") -> Callable[[str], str]:
+def redactor(secrets: Iterable[object]) -> Callable[[str], str]:
     """Return a function that does what :func:`redact` does, and is faster for several texts."""
     try:
-        by_fragment, lengths = _index(parts_of(secrets), only_for)
+        texts = SecretSet(parts_of(secrets))
     except RecursionError:
         return lambda _: _ALL_HIDDEN
-    return lambda text: _replace(text, _find(by_fragment, lengths, text))
-
-
-def _index(plain: set[str], only_for: str) -> tuple[dict[str, list[str]], set[int]]:
-    """Return the spellings of the secrets, indexed by their starts and ends, and the lengths of those fragments."""
-    # A traceback indents every line of the exceptions in a group, which splits a secret such as a PEM key.
-    margins = set(_GROUP_MARGIN.findall(only_for))
-    indented = {margin.join(secret.splitlines(keepends=True)) for margin in margins for secret in plain}
-    by_fragment: dict[str, list[str]] = {}
-    for spelling in indented.union(spelling for secret in plain for spelling in _spellings(secret)):
-        for fragment in {spelling[:FRAGMENT_CHARACTERS_MIN], spelling[-FRAGMENT_CHARACTERS_MIN:]}:
-            by_fragment.setdefault(fragment, []).append(spelling)
-    return by_fragment, set(map(len, by_fragment))
+    return lambda text: _replace(text, texts.find(text))
 
 
 def parts_of(secrets: Iterable[object], is_secret_key: _KeyTest = None) -> set[str]:
@@ -197,23 +170,6 @@ def parts_of(secrets: Iterable[object], is_secret_key: _KeyTest = None) -> set[s
     return found - {""}
 
 
-def _find(by_fragment: dict[str, list[str]], lengths: set[int], text: str) -> bytearray:
-    """Return a byte for each character of a text, which is 1 if it belongs to a secret. See :func:`_index`."""
-    if len(by_fragment) < len(text):
-        fragments = {fragment for fragment in by_fragment if fragment in text}
-    else:
-        fragments = {text[start : start + length] for length in lengths for start in range(len(text))}
-    hidden = bytearray(len(text))  # marked first and replaced later, because secrets can overlap
-    for spelling in {spelling for fragment in fragments for spelling in by_fragment.get(fragment, ())}:
-        for start, end in _beginnings(text, spelling):
-            hidden[start:end] = b"\1" * (end - start)
-        for start, end in (
-            _beginnings(text[::-1], spelling[::-1]) if spelling[-FRAGMENT_CHARACTERS_MIN:] in text else ()
-        ):
-            hidden[len(text) - end : len(text) - start] = b"\1" * (end - start)
-    return hidden
-
-
 def _replace(text: str, hidden: bytearray) -> str:
     """Replace each run of marked characters with the placeholder. The result ends where ``hidden`` does."""
     if 1 not in hidden:
@@ -221,21 +177,6 @@ def _replace(text: str, hidden: bytearray) -> str:
     return "".join(
         HIDDEN if hidden[run.start()] else text[run.start() : run.end()] for run in re.finditer(b"\0+|\1+", hidden)
     )
-
-
-def _beginnings(text: str, secret: str) -> Iterator[tuple[int, int]]:
-    """Iterate over the ranges of a text that contain the secret, or a long enough beginning of it."""
-    if (beginning := secret[:FRAGMENT_CHARACTERS_MIN]) in text:
-        pattern = re.escape(beginning)
-        if _is_short(secret):
-            alike = "[0-9]" if secret.isdigit() else "[A-Za-z]"
-            pattern = f"(?<!{alike}){pattern}(?!{alike})"
-        for match in re.finditer(pattern, text):
-            start, end = match.span()
-            limit = min(len(text), start + len(secret))
-            while end < limit and text[end] == secret[end - start]:
-                end += 1
-            yield start, end
 
 
 def _add_parts(secrets: Iterable[Any], found: set[str], is_secret_key: _KeyTest) -> None:
@@ -262,18 +203,3 @@ def _add_parts(secrets: Iterable[Any], found: set[str], is_secret_key: _KeyTest)
 @functools.lru_cache(256)
 def _secret_fields(kind: Any) -> list[tuple[str, bool]]:
     return [(name, one.shown) for name, one in fields_of(kind).items() if not one.shown or is_secret(one.annotation)]
-
-
-def _spellings(secret: str) -> set[str]:
-    if _TOKEN.fullmatch(secret):
-        quoted = secret.replace("+", "%2B").replace("=", "%3D")
-        return {secret, quoted, quoted.replace("/", "%2F")}
-    data = secret.encode(errors="replace")
-    escaped = repr(secret)[1:-1], repr(f'"{secret}')[2:-1], repr(data)[2:-1], json.dumps(secret)[1:-1]
-    return {
-        secret,
-        *escaped,
-        urllib.parse.quote(data),
-        urllib.parse.quote(data, safe=""),
-        urllib.parse.quote_plus(data),
-    }
