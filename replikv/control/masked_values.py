@@ -3,11 +3,18 @@
 import math
 from typing import Any
 
+from replikv.control.rendering import is_large, render
 from replikv.live_settings.secrecy import Secrecy
 from replikv.machine.json_values import from_json, to_json
 from replikv.masking import HIDDEN
 
-__all__ = ["masked_item"]
+__all__ = ["mask_item", "masked_item"]
+
+
+async def mask_item(item: dict[str, Any], secrecy: Secrecy, *, credentials: bool) -> dict[str, Any]:
+    """Call :func:`masked_item`, in a thread if the item is large."""
+    in_thread = credentials and bool(secrecy.credentials) and is_large(item)
+    return await render(lambda: masked_item(item, secrecy, credentials=credentials), in_thread=in_thread)
 
 
 def masked_item(item: dict[str, Any], secrecy: Secrecy, *, credentials: bool) -> dict[str, Any]:

@@ -23,7 +23,7 @@ from replikv.control.claims import Caller, ClientClaim
 from replikv.control.inspection import describe_record, holders, recent_changes, search
 from replikv.control.jobs import describe_job, describe_jobs, steer_job
 from replikv.control.leases import describe_leases
-from replikv.control.masked_values import masked_item
+from replikv.control.masked_values import mask_item, masked_item
 from replikv.control.nested_settings import find_secrets
 from replikv.control.notices import read_notices
 from replikv.control.rendering import is_large, render
@@ -106,9 +106,7 @@ class Operations:
         if (entry := next(iter(found), None)) is None:
             return None
         secrecy = self._bindings.secrecy(key)
-        result = await render(
-            lambda: masked_item(_entry(entry), secrecy, credentials=masked), in_thread=masked and is_large(entry.value)
-        )
+        result = await mask_item(_entry(entry), secrecy, credentials=masked)
         if secret_paths:
             bindings = [each for each in self._bindings.above(key) if key in each.fields]
             was_secret = secrecy.hides(entry.mod_revision) and not secrecy.is_own_secret
@@ -198,10 +196,12 @@ class Operations:
         now = store.revision if revision is None else revision
         entries = store.entries(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
         page: list[dict[str, Any]] = []
+        scan = self._bindings.secrecy_scan()
         until = time.perf_counter() + PAGE_S
         for entry in entries:
             item = _entry(entry) if values else {"key": entry.key}
-            page.append(await self._shown(item, credentials=masked) if values and not reveal else item)
+            secrecy = scan.secrecy(entry.key) if values and not reveal else None
+            page.append(item if secrecy is None else await mask_item(item, secrecy, credentials=masked))
             if time.perf_counter() >= until:
                 await self._send(page)
                 page = []
@@ -228,7 +228,9 @@ class Operations:
         async with watching as changes:
             await self._send(None)  # signals that the watch has started, so no later change is missed
             async for change in changes:
-                await self._send(await self._shown(_change(change), credentials=masked))
+                await self._send(
+                    await mask_item(_change(change), self._bindings.secrecy(change.key), credentials=masked)
+                )
 
     async def mask(self, values: dict[str, Any], credentials: bool = True) -> dict[str, Any]:
         """Return the values as they could be displayed if they were stored under these keys."""
@@ -236,7 +238,8 @@ class Operations:
             raise ConfigurationError("values must be an object that maps keys to values")
         shown = {}
         for key, value in values.items():
-            shown[key] = (await self._shown({"key": key, "value": value}, credentials=credentials))["value"]
+            item = await mask_item({"value": value}, self._bindings.secrecy(key), credentials=credentials)
+            shown[key] = item["value"]
             await trio.lowlevel.checkpoint()
         return shown
 
@@ -359,12 +362,6 @@ class Operations:
 
     def _settings(self) -> LiveSettings:
         return LiveSettings(pinned(self._cluster.store), self._bindings)
-
-    async def _shown(self, item: dict[str, Any], *, credentials: bool) -> dict[str, Any]:
-        """Implement :func:`masked_item` for an entry or change of any size."""
-        secrecy = self._bindings.secrecy(item["key"])
-        in_thread = credentials and bool(secrecy.credentials) and is_large(item)
-        return await render(lambda: masked_item(item, secrecy, credentials=credentials), in_thread=in_thread)
 
     def _all_for_display(self, found: Iterable[dict[str, Any]]) -> Sequence[dict[str, Any]]:
         return [masked_item(each, self._bindings.secrecy(each["key"]), credentials=True) for each in found]

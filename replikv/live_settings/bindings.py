@@ -21,7 +21,7 @@ from replikv.live_settings.effective import LAST_VALID_PREFIX, EffectiveValues
 from replikv.live_settings.findings import Finding, unknown_key, value_findings
 from replikv.live_settings.index import BindingIndex
 from replikv.live_settings.recorder import Recorder
-from replikv.live_settings.secrecy import Secrecy, secrecy_of
+from replikv.live_settings.secrecy import Secrecy, SecrecyScan, secrecy_of
 from replikv.live_settings.upkeep import SecrecyUpkeep
 from replikv.live_settings.writes import branches_of, writes_of
 from replikv.machine.commands import Operation
@@ -208,8 +208,14 @@ class Bindings:
 
     def secrecy(self, key: str) -> Secrecy:
         """Implement :func:`secrecy_of` for this replica. Call this in the peer's event loop."""
-        keyspace = Keyspace() if self._replicator is None else self._replicator.replica.keyspace
-        return secrecy_of(self._index, keyspace, key)
+        return secrecy_of(self._index, self._current_keyspace(), key)
+
+    def secrecy_scan(self) -> SecrecyScan:
+        """Return a faster form of :meth:`secrecy` for the keys of one listing."""
+        return SecrecyScan(self._index, self._current_keyspace)
+
+    def _current_keyspace(self) -> Keyspace:
+        return Keyspace() if self._replicator is None else self._replicator.replica.keyspace
 
     def as_written(self, key: str, value: Any, literal: Any) -> Any:
         """Return a value from a file, with the text of its literals wherever the key's field takes text."""

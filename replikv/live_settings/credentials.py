@@ -1,7 +1,7 @@
 """Recognizes credentials by their names, and masks them for display.
 
-Unlike a declared secret (see ``masking.py``), a credential is hidden only from displays and messages. The history
-records it, so that a change can be undone, and ``replikv get`` prints it.
+Unlike a declared secret (see ``masking.py``), a credential is recognized by a guess, so the CLI prints it on request.
+Otherwise it is hidden from displays, messages and the history in the same way.
 """
 
 import datetime

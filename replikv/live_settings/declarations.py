@@ -20,7 +20,7 @@ from replikv.machine.keyspace import Keyspace
 from replikv.machine.reserved_keys import DECLARATIONS_PREFIX
 from replikv.machine.values import decode_value, encode_value
 
-__all__ = ["Declaration", "declarations_above", "updated_declaration"]
+__all__ = ["Declaration", "declarations_above", "prefixes_of", "updated_declaration"]
 
 FORMAT: Final = 1
 
@@ -59,10 +59,15 @@ def _keys(prefix: str, names: object) -> set[str]:
     return {prefix + name for name in names if type(name) is str} if type(names) is list else set()
 
 
+def prefixes_of(key: str) -> Iterator[str]:
+    """Yield each prefix of a key that a class could be bound to, shortest first."""
+    return (key[: separator.end()] for separator in _SEPARATOR.finditer(key))
+
+
 def declarations_above(keyspace: Keyspace, key: str) -> Iterator[Declaration]:
     """Yield the declarations of the prefixes that a key starts with, shortest prefix first."""
-    for separator in _SEPARATOR.finditer(key):
-        if (data := keyspace.get_value(DECLARATIONS_PREFIX + (prefix := key[: separator.end()]))) is not None:
+    for prefix in prefixes_of(key):
+        if (data := keyspace.get_value(DECLARATIONS_PREFIX + prefix)) is not None:
             yield _decoded(prefix, data)
 
 

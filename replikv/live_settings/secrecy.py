@@ -17,17 +17,18 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from replikv.live_settings import history
-from replikv.live_settings.credentials import Credentials
-from replikv.live_settings.declarations import declarations_above
+from replikv.live_settings.credentials import DEPTH_MAX, Credentials
+from replikv.live_settings.declarations import declarations_above, prefixes_of
 from replikv.live_settings.effective import LAST_VALID_PREFIX
 from replikv.live_settings.history import CREDENTIAL, SECRET, setting_of, with_values
 from replikv.live_settings.index import BindingIndex
 from replikv.live_settings.objects import same
 from replikv.machine.keyspace import Keyspace
-from replikv.machine.reserved_keys import RESERVED_PREFIX
+from replikv.machine.ranges import KeyRange
+from replikv.machine.reserved_keys import DECLARATIONS_PREFIX, HISTORY_PREFIX, RESERVED_PREFIX
 from replikv.masking import SHORT_CHARACTERS_MAX, texts_of, without_passwords
 
-__all__ = ["Secrecy", "has_password", "secrecy_of", "subject_of"]
+__all__ = ["Secrecy", "SecrecyScan", "has_password", "secrecy_of", "subject_of"]
 
 GATEWAY_TEXTS: Final = RESERVED_PREFIX + "json/"
 """The prefix under which the etcd gateway may store a second copy of a key's value (see ``etcd/values.py``)."""
@@ -91,7 +92,7 @@ class Secrecy(NamedTuple):
         }
 
     def _has_credential(self, value: Any) -> bool:
-        return any(each.found(self.key, value) for each in self.credentials) or has_password(value)
+        return any(each.held_by(self.key, value, depth=DEPTH_MAX) for each in self.credentials) or has_password(value)
 
 
 def _omitted(state: State, reason: dict[str, str]) -> State:
@@ -113,7 +114,7 @@ def _repeats(old: State, new: State) -> bool:
 
 def has_password(value: Any) -> bool:
     """Return whether a plain value has a URL with a password."""
-    return any(without_passwords(text) != text for text in texts_of(value, keys=True))
+    return "@" in repr(value) and any(without_passwords(text) != text for text in texts_of(value, keys=True))
 
 
 def secrecy_of(index: BindingIndex, keyspace: Keyspace, key: str) -> Secrecy:
@@ -139,6 +140,33 @@ def secrecy_of(index: BindingIndex, keyspace: Keyspace, key: str) -> Secrecy:
     else:
         periods = []
     return Secrecy(key, credentials, periods, is_declared=is_declared)
+
+
+class SecrecyScan:
+    """Like :func:`secrecy_of`, but faster for a run of keys under a prefix that has no settings, as in a listing.
+
+    The keys' values must be older than the scan, which may miss a setting that is declared in the meantime.
+    """
+
+    def __init__(self, index: BindingIndex, keyspace: Callable[[], Keyspace]) -> None:
+        self._index = index
+        self._keyspace = keyspace
+        self._ordinary: tuple[str, ...] = ()
+
+    def secrecy(self, key: str) -> Secrecy | None:
+        """Return None if nothing in the key's value is masked."""
+        if RESERVED_PREFIX in key or self._index.above(key):
+            return secrecy_of(self._index, self._keyspace(), key)
+        if key.startswith(self._ordinary):
+            return None
+        keyspace, prefix = self._keyspace(), ""
+        for prefix in prefixes_of(key):
+            if DECLARATIONS_PREFIX + prefix in keyspace:
+                break
+            if not any(keyspace.count(KeyRange(prefix=own + prefix)) for own in (DECLARATIONS_PREFIX, HISTORY_PREFIX)):
+                self._ordinary = (prefix,)
+                return None
+        return secrecy_of(self._index, keyspace, key) if prefix else None
 
 
 def subject_of(key: str) -> str:

@@ -4,8 +4,8 @@ It declares each bound prefix (``declarations.py``), and rewrites the history re
 Those come from 0.7.0, or from a class in which the field was an ordinary one. They are not deleted, because a record
 may be the only evidence that a key is secret.
 
-Invariant: unless the map is full, this process writes a secret only after both are done for its prefix, so that no
-process sees the value before it can know that it is a secret.
+Invariant: unless a limit prevents them, this process writes a secret only after both are done for its prefix, so that
+no process sees the value before it can know that it is a secret.
 """
 
 import contextlib
@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import trio
 
-from replikv.errors import ClusterClosedError, EncodingError, OutcomeUnknownError, ReplikvError, UnavailableError
+from replikv.errors import EncodingError, OutcomeUnknownError, ReplikvError, UnavailableError, ValueTooLargeError
 from replikv.live_settings import history
 from replikv.live_settings.binding import Binding
 from replikv.live_settings.declarations import updated_declaration
@@ -41,10 +41,13 @@ BATCH_BYTES_MAX: Final = 64 * 1024
 OPERATIONS_PER_KEY: Final = 4
 """An upper bound on the transaction operations that it takes to write a key if it is unchanged."""
 
+STEP_BYTES: Final = 64
+"""An upper bound on the size of those operations, apart from the key and the value."""
+
 SLICE_BYTES: Final = 16 * 1024
 """How much to examine before yielding to other tasks. Each key counts as ``KEY_BYTES`` more than its value."""
 
-KEY_BYTES: Final = 512
+KEY_BYTES: Final = 1024
 
 RETRY_S: Final = 10.0
 """The pause after the map has refused a write."""
@@ -64,7 +67,7 @@ class SecrecyUpkeep:
         # The prefixes with a binding whose verdicts have yet to replace those of other classes.
         self._new: set[str] = set()
         self._is_running = False
-        self._is_refused = False
+        self._has_warned = False
 
     @property
     def _keyspace(self) -> Keyspace:
@@ -105,17 +108,17 @@ class SecrecyUpkeep:
             ) from exc
 
     async def _run(self) -> None:
-        with contextlib.suppress(ClusterClosedError):
+        with contextlib.suppress(ReplikvError):  # the cluster has closed, or this member was removed
             while self._prefixes or self._records:
-                prefixes, records = (
-                    list(itertools.islice(each, BATCH_KEYS_MAX)) for each in (self._prefixes, self._records)
-                )
+                prefixes = list(itertools.islice(self._prefixes, BATCH_KEYS_MAX))
+                records = list(itertools.islice(self._records, BATCH_KEYS_MAX))
+                pause_s = 0.0
                 try:
                     if not await self._settle(prefixes, records, None):
-                        await trio.sleep(RETRY_S)
+                        pause_s = RETRY_S
                 except UnavailableError, OutcomeUnknownError:
-                    await trio.sleep(self._replicator.settings.heartbeat_interval_s)
-                await trio.lowlevel.checkpoint()
+                    pause_s = self._replicator.settings.heartbeat_interval_s
+                await trio.sleep(pause_s)
         self._is_running = False
 
     async def _settle(self, prefixes: list[str], records: list[str], deadline: float | None) -> bool:
@@ -146,17 +149,20 @@ class SecrecyUpkeep:
 
     async def _next_batch(self, names: Iterator[str]) -> list[RawTxn]:
         most = min(BATCH_KEYS_MAX, self._replicator.replica.cluster_settings.limits.operations // OPERATIONS_PER_KEY)
+        key_bytes_max = self._replicator.settings.command_bytes_max // 2
         steps: list[RawTxn] = []
         size = examined = 0
         for name in names:
             record = self._keyspace.get(name)
-            if (data := self._updated(name)) is not None:
-                unchanged = Comparison(
-                    Target.MOD_REVISION, name, Relation.EQUAL, mod_revision_of(record) if record else 0
-                )
+            data = self._updated(name)
+            if data is not None and (step_bytes := 2 * len(name.encode()) + len(data) + STEP_BYTES) > key_bytes_max:
+                self._warn(f"{name} would take more than half of command_bytes_max")
+            elif data is not None:
+                revision = mod_revision_of(record) if record else 0
+                unchanged = Comparison(Target.MOD_REVISION, name, Relation.EQUAL, revision)
                 steps.append(RawTxn([unchanged], [Put(name, data, 0)], ()))
-                size += len(name) + len(data)
-                if size >= BATCH_BYTES_MAX or len(steps) >= most:
+                size += step_bytes
+                if size >= min(BATCH_BYTES_MAX, key_bytes_max) or len(steps) >= most:
                     break
             examined += KEY_BYTES + len(record or b"")
             if examined >= SLICE_BYTES:
@@ -165,11 +171,19 @@ class SecrecyUpkeep:
         return steps
 
     async def _write(self, steps: list[RawTxn], deadline: float | None) -> bool:
-        result = await self._replicator.propose(CommandKind.MAP, encode_transact(RawTxn((), steps, ())), deadline)
-        if result[0] and not self._is_refused:
-            get_logger("settings").warning("secret settings not recorded", reason=result[1:].decode(errors="replace"))
-        self._is_refused = bool(result[0])
-        return not self._is_refused
+        try:
+            result = await self._replicator.propose(CommandKind.MAP, encode_transact(RawTxn((), steps, ())), deadline)
+        except ValueTooLargeError as exc:  # another member has a lower limit
+            self._warn(str(exc))
+            return False
+        if result[0]:  # the map is full
+            self._warn(result[1:].decode(errors="replace"))
+        return not result[0]
+
+    def _warn(self, reason: str) -> None:
+        if not self._has_warned:
+            get_logger("settings").warning("secret settings not recorded", reason=reason)
+        self._has_warned = True
 
     def _bound_to(self, prefix: str) -> list[Binding]:
         return [each for each in self._index.above(prefix) if each.prefix == prefix]
@@ -199,7 +213,7 @@ def _scrubbed(index: BindingIndex, keyspace: Keyspace, name: str) -> bytes | Non
     stored, secrecy = history.stored_record(keyspace, name), secrecy_of(index, keyspace, key)
     record = history.checked(stored)
     clean = secrecy.without_credentials(secrecy.without_secrets(record, entry.position, secrecy.was_secret_at))
-    is_legacy = secrecy.hides() and not secrecy.is_declared
+    is_legacy = stored.get("format") == 1 and secrecy.hides() and not secrecy.is_declared
     if is_legacy and entry == history.entries_of(keyspace, key)[-1] and _is_only_credential(index, keyspace, key):
         clean["new"] = clean["new"] and clean["new"] | history.CREDENTIAL
     changed: dict[str, Any] = {

@@ -60,7 +60,7 @@ def test_a_command_uses_this_hosts_data_while_the_server_is_down_and_runs_no_job
         with command, command.lock("billing"):  # a helper that enters the cluster does not turn jobs on
             assert 15 == shop.discount
         assert not ran.wait(0.3)
-        assert [] == list(command.store.keys("_replikv/"))
+        assert [] == list(command.store.keys("_replikv/jobs/"))
     with command:
         assert ran.wait(30)
 

@@ -115,16 +115,19 @@ async def test_a_process_masks_the_settings_of_another_service(autojump_clock, o
         assert "hunter2" == (await Operations(web, None).get("w/api_token"))["value"]
 
 
-async def test_a_listing_flags_exactly_the_entries_in_which_something_is_masked(autojump_clock):
-    async with Cluster("a") as cluster:
+@pytest.mark.parametrize("asked", "ab")
+async def test_a_listing_flags_exactly_the_entries_in_which_something_is_masked(autojump_clock, asked):
+    async with running("ab") as peers:
+        cluster = peers["a"]
         cluster.bind("w/", Worker())
-        await cluster.store.update(WORKER_VALUES | {"other": HIDDEN})
+        await cluster.store.update(WORKER_VALUES | {"other": HIDDEN, "v/api_token": "a", "x/hook": "b"})
+        await peers["b"].store.barrier()
         entries = []
 
         async def send(page):
             entries.extend(page)
 
-        await Operations(cluster, send).list(masked=True)
+        await Operations(peers[asked], send).list(masked=True)
     assert {key for key, value in WORKER_VALUES.items() if value != WORKER_SHOWN[key]} == {
         entry["key"] for entry in entries if entry.get("masked")
     }
@@ -177,6 +180,17 @@ async def test_a_full_map_delays_the_declaration_but_no_write(autojump_clock):
         await cluster.store.delete("0")
         await trio.sleep(11)
         assert "_replikv/secrets/w/" in cluster.store
+
+
+async def test_a_declaration_that_exceeds_a_limit_does_not_hold_up_the_others(autojump_clock):
+    sizes = {"key_bytes_max": 100, "value_bytes_max": 1024, "command_bytes_max": 2200, "entry_bytes_max": 3300}
+    async with running(settings=Settings(**sizes)) as peers:
+        cluster = await peers.leader()
+        cluster.bind("large/", dataclasses.make_dataclass("Shop", [(f"field_{n}", int, 0) for n in range(300)])())
+        for number in range(20):
+            cluster.bind(f"t/{number}/", Worker())
+        await trio.sleep(60)
+        assert 20 == len(list(cluster.store.keys("_replikv/secrets/")))
 
 
 async def test_declarations_alone_do_not_make_an_empty_cluster_worth_a_backup(autojump_clock, tmp_path):
