@@ -80,7 +80,8 @@ def test_a_tilde_is_the_home_directory_unless_data_is_stored_under_that_name(hom
 
 @pytest.mark.parametrize("option", ["etcd-cert", "etcd-key"])
 def test_every_path_in_the_file_is_expanded(option, home, capsys):
-    options = {"data-dir": "~/state", "etcd": f"{HOST}:0", "etcd-cert": "cert.pem", option: "~/missing.pem"}
+    options = {"data-dir": "~/state", "etcd": f"{HOST}:0", "etcd-cert": "~/cert.pem", option: "~/missing.pem"}
+    (home / "cert.pem").touch()
     (home / "a.toml").write_text("".join(f'{name} = "{value}"\n' for name, value in options.items()), "utf-8")
     assert 1 == main(["run", "--config=~/a.toml"])
     assert str(home / "missing.pem") in capsys.readouterr().err
