@@ -33,7 +33,7 @@ from replikv.etcd.tls import GatewayCredentials, follow_files
 from replikv.etcd.urls import publish_url
 from replikv.etcd.users import Users, parse_users
 from replikv.etcd.watches import WatchService
-from replikv.machine.reserved_keys import HISTORY_PREFIX
+from replikv.machine.reserved_keys import DECLARATIONS_PREFIX, HISTORY_PREFIX
 from replikv.process.logs import get_logger
 from replikv.process.threads import run_in_thread
 from replikv.transport.addresses import is_ip_address
@@ -169,9 +169,9 @@ class EtcdGateway:
             raise ConfigurationError(f"json must be a sequence of prefixes, not a single string; use json=({json!r},)")
         if isinstance(hosts, str):
             raise ConfigurationError(f"hosts must be a sequence of names, not a single string; use hosts=({hosts!r},)")
-        if str(prefix).startswith(HISTORY_PREFIX):
+        if str(prefix).startswith((HISTORY_PREFIX, DECLARATIONS_PREFIX)):
             raise ConfigurationError(
-                f"the keys under {HISTORY_PREFIX} are hidden from etcd clients; choose a different prefix"
+                f"the keys under {prefix:.200} are hidden from etcd clients; choose a different prefix"
             )
         if type(token_ttl_s) not in (int, float) or not 0 < token_ttl_s < math.inf:
             raise ConfigurationError(f"token_ttl_s must be a positive number of seconds, not {token_ttl_s!r}")

@@ -16,6 +16,7 @@ import trio
 from replikv.errors import ClusterClosedError, ConfigurationError, SchemaError
 from replikv.live_settings.attribution import Attribution, current_attribution
 from replikv.live_settings.binding import Binding, Values
+from replikv.live_settings.collected import AllSecrets
 from replikv.live_settings.copies import LastValidCopies
 from replikv.live_settings.effective import LAST_VALID_PREFIX, EffectiveValues
 from replikv.live_settings.findings import Finding, unknown_key, value_findings
@@ -57,6 +58,7 @@ class Bindings:
     def __init__(self, of: Bindings | None = None) -> None:
         self._index: BindingIndex = BindingIndex() if of is None else of._index
         self._all = self._index.all
+        self._secrets: AllSecrets = AllSecrets() if of is None else of._secrets
         self._owner = of
         self._effective_values: dict[Binding, EffectiveValues] = {}
         self._log = get_logger("settings")
@@ -88,7 +90,9 @@ class Bindings:
         """Implement :meth:`Cluster.bind`."""
         bound = self._index.by_object_id.get(id(settings))
         if bound is None:
-            self._index.add(bound := Binding(prefix, settings, fields))
+            bound = Binding(prefix, settings, fields)
+            bound.collected.join(self._secrets)
+            self._index.add(bound)
             if reason := bound.limitations():
                 self._log.warning("a settings class is only partly live", reason=reason)
         elif bound.prefix != prefix:
@@ -229,7 +233,7 @@ class Bindings:
 
     def redact(self, error: BaseException | str) -> str:
         """Return an error as text without these bindings' secrets. See :func:`error_text`. Thread-safe."""
-        return error_text(error, self._index.secrets)
+        return error_text(error, self._secrets)
 
     def knows_secrets_of(self, keyspace: Keyspace) -> bool:
         """Return whether the objects have the settings that a replica has, so that :meth:`redact` masks its secrets.

@@ -75,6 +75,7 @@ class BoundSecrets:
 
     def join(self, everything: AllSecrets) -> None:
         """Have these secrets masked in a cluster's errors from now on. Call this before the object is updated."""
+        assert self._all is None, "later secrets would reach only one of the two"
         everything.texts.add(self._first_texts)
         watched = [key for key in self._paths if _may_be_given_a_secret(self._binding, key)]
         with _guard.lock:

@@ -1,7 +1,7 @@
 """Recognizes credentials by their names, and masks them for display.
 
-Unlike a declared secret (see ``replikv.masking``), a credential is recognized by a guess, so the CLI prints it on request.
-Otherwise it is hidden from displays, messages and the history in the same way.
+Unlike a declared secret (see ``replikv.masking``), a credential is recognized by a guess, so the CLI prints it on
+request. Otherwise it is hidden from displays, messages and the history in the same way.
 """
 
 import datetime

@@ -4,7 +4,6 @@ from collections.abc import Collection
 from typing import Final
 
 from replikv.live_settings.binding import Binding
-from replikv.live_settings.collected import AllSecrets
 from replikv.machine.ranges import KeyRange
 
 __all__ = ["BindingIndex"]
@@ -22,7 +21,6 @@ class BindingIndex:
         self.by_object_id: dict[int, Binding] = {}
         self.fields: set[str] = set()
         """The keys of all live fields."""
-        self.secrets = AllSecrets()
         self._by_prefix: dict[str, list[Binding]] = {}
         self._lengths: set[int] = set()
         # The distinct prefixes, in full and cut to several lengths. A list that exceeds PATTERNS_MAX is abandoned.
@@ -30,7 +28,6 @@ class BindingIndex:
 
     def add(self, binding: Binding) -> None:
         """Add a binding."""
-        binding.collected.join(self.secrets)
         for length, patterns in self._patterns.items():
             pattern = binding.prefix[:length].encode(errors="surrogatepass")
             if len(patterns) <= PATTERNS_MAX and pattern not in patterns:
