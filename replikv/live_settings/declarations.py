@@ -20,7 +20,7 @@ from replikv.machine.keyspace import Keyspace
 from replikv.machine.reserved_keys import DECLARATIONS_PREFIX
 from replikv.machine.values import decode_value, encode_value
 
-__all__ = ["Declaration", "declarations_above", "prefixes_of", "updated_declaration"]
+__all__ = ["FORMAT", "Declaration", "declarations_above", "prefixes_of", "updated_declaration"]
 
 FORMAT: Final = 1
 
@@ -39,15 +39,14 @@ class Declaration:
         fields = found if type(found := stored.get("fields")) is dict else {}
         self.prefix = prefix
         self.secrets = _keys(prefix, stored.get("secrets"))
-        self.credentials = Credentials(
-            prefix,
-            {prefix + name: one for name, one in fields.items() if type(name) is str and one in (True, False, None)},
-            _keys(prefix, stored.get("not_secret")),
-        )
+        self.fields: dict[str, bool | None] = {
+            prefix + name: one for name, one in fields.items() if type(name) is str and one in (True, False, None)
+        }
+        self.credentials = Credentials(prefix, self.fields, _keys(prefix, stored.get("not_secret")))
 
     def hides(self, key: str) -> bool:
         """Return whether :meth:`Binding.hides` is true of this key for any class that has been bound to the prefix."""
-        if key in self.secrets or key in self.credentials.fields:
+        if key in self.secrets or key in self.fields:
             return key in self.secrets
         return any(key.startswith(f"{secret}/") for secret in self.secrets)
 
@@ -79,7 +78,7 @@ def updated_declaration(data: bytes | None, bindings: list[Binding], *, overrule
     """
     prefix = bindings[0].prefix
     stored = _decoded(prefix, data)
-    old = (stored.secrets, stored.credentials.fields, set(stored.credentials.not_secret))
+    old = (stored.secrets, stored.fields, set(stored.credentials.not_secret))
     secrets, fields, not_secret = set(old[0]), dict(old[1]), set(old[2])
     for binding in bindings:
         secrets.update(binding.secrets)

@@ -138,7 +138,8 @@ def omits_credentials(data: bytes) -> bool:
 def omissions(keyspace: Keyspace, key: str, *, only_with_secrets: bool) -> list[tuple[int, str | None]]:
     """Return revisions at which a setting had a recorded value, oldest first, and why the history omits it, if it does.
 
-    With ``only_with_secrets``, the list may be empty unless a value is omitted as a secret, which is faster.
+    The deletion of an omitted value has the reason "deleted". With ``only_with_secrets``, the list may be empty unless
+    a value is omitted as a secret, which is faster.
     """
     records = {name: value_of(record) for name, record in _records_of(keyspace, key)}
     if only_with_secrets and not any(b"fsecret" in record for record in records.values()):
@@ -151,8 +152,7 @@ def omissions(keyspace: Keyspace, key: str, *, only_with_secrets: bool) -> list[
             old, new = record["old"], record["new"]
         if old and (not found or old.get("omitted") == "secret"):  # otherwise, the previous record has it
             found.append((entry.position - 1, old.get("omitted")))
-        if new:
-            found.append((entry.position, new.get("omitted")))
+        found.append((entry.position, new.get("omitted") if new else "deleted"))
     return found
 
 

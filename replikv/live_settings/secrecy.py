@@ -11,6 +11,7 @@ Every value of a key is a secret to a process whose class says so. Any other pro
 Invariant: a value that was written while its key was secret, other than by such a process, is never recorded.
 """
 
+import contextlib
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -92,7 +93,12 @@ class Secrecy(NamedTuple):
         }
 
     def _has_credential(self, value: Any) -> bool:
-        return any(each.held_by(self.key, value, depth=DEPTH_MAX) for each in self.credentials) or has_password(value)
+        try:
+            return any(each.held_by(self.key, value, depth=DEPTH_MAX) for each in self.credentials) or has_password(
+                value
+            )
+        except Exception:  # any client can store any value, and the peer must survive it
+            return True
 
 
 def _omitted(state: State, reason: dict[str, str]) -> State:
@@ -105,16 +111,20 @@ def _repeats(old: State, new: State) -> bool:
         return False
     if "value" not in old or "value" not in new or same(old["value"], new["value"]):
         return True
-    texts = set(texts_of(new["value"], keys=True))
-    joined = "\0".join(texts)
-    return any(
-        text in joined if len(text) > SHORT_CHARACTERS_MAX else text in texts for text in set(texts_of(old["value"]))
-    )
+    try:
+        before, after = set(texts_of(old["value"])), set(texts_of(new["value"], keys=True))
+    except RecursionError:  # a text is deeply nested JSON
+        return True
+    joined = "\0".join(after)
+    return any(text in joined if len(text) > SHORT_CHARACTERS_MAX else text in after for text in before)
 
 
 def has_password(value: Any) -> bool:
     """Return whether a plain value has a URL with a password."""
-    return "@" in repr(value) and any(without_passwords(text) != text for text in texts_of(value, keys=True))
+    with contextlib.suppress(ValueError):  # repr() rejects an int with thousands of digits
+        if "@" not in repr(value):
+            return False
+    return any(without_passwords(text) != text for text in texts_of(value, keys=True))
 
 
 def secrecy_of(index: BindingIndex, keyspace: Keyspace, key: str) -> Secrecy:
@@ -133,7 +143,9 @@ def secrecy_of(index: BindingIndex, keyspace: Keyspace, key: str) -> Secrecy:
     reasons = history.omissions(keyspace, subject, only_with_secrets=not is_declared)
     if not credentials and (setting_of(key) or history.entries_of(keyspace, subject)):
         credentials = [_BY_NAME]
-    periods = [(revision, reason == "secret") for revision, reason in reasons if reason != "unknown"]
+    # What 0.7.0 recorded as a secret may have been a URL with a password, which says nothing about the next value.
+    ignored = ("unknown",) if known and not is_declared else ("unknown", "deleted")
+    periods = [(revision, reason == "secret") for revision, reason in reasons if reason not in ignored]
     if is_declared or any(is_secret for _, is_secret in periods):
         # The revision of a copy says nothing about that of its value.
         periods = [(0, True), *(periods if subject == key else ())]

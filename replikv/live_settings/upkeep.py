@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import trio
 
-from replikv.errors import EncodingError, OutcomeUnknownError, ReplikvError, UnavailableError, ValueTooLargeError
+from replikv.errors import OutcomeUnknownError, ReplikvError, UnavailableError, ValueTooLargeError
 from replikv.live_settings import history
 from replikv.live_settings.binding import Binding
 from replikv.live_settings.declarations import updated_declaration
@@ -27,7 +27,16 @@ from replikv.machine.keyspace import Keyspace
 from replikv.machine.ranges import KeyRange
 from replikv.machine.record import mod_revision_of
 from replikv.machine.reserved_keys import DECLARATIONS_PREFIX, HISTORY_PREFIX
-from replikv.machine.txn import Comparison, Put, RawTxn, Relation, Target, encode_transact
+from replikv.machine.txn import (
+    Comparison,
+    Put,
+    RawTxn,
+    Relation,
+    Target,
+    TransactResult,
+    decode_transact_result,
+    encode_transact,
+)
 from replikv.machine.values import decode_value, encode_value
 from replikv.peer.replicator import Replicator
 from replikv.process.logs import get_logger
@@ -178,7 +187,11 @@ class SecrecyUpkeep:
             return False
         if result[0]:  # the map is full
             self._warn(result[1:].decode(errors="replace"))
-        return not result[0]
+            return False
+        for step, outcome in zip(steps, decode_transact_result(result[1:])[1].results, strict=True):
+            if isinstance(outcome, TransactResult) and outcome.succeeded and isinstance(put := step.then[0], Put):
+                self._new.discard(put.key.removeprefix(DECLARATIONS_PREFIX))
+        return True
 
     def _warn(self, reason: str) -> None:
         if not self._has_warned:
@@ -234,7 +247,7 @@ def _is_only_credential(index: BindingIndex, keyspace: Keyspace, key: str) -> bo
     data, fields = keyspace.get_value(key), [each.fields[key] for each in index.with_field(key)]
     if data is None or len(data) > history.VALUE_BYTES_MAX or not fields:
         return False
-    with contextlib.suppress(EncodingError):
+    with contextlib.suppress(Exception):  # it cannot be decoded, or is too deep to examine
         value = decode_value(data)
         return has_password(value) and not any(any(one.unknown_entries(value)) for one in fields)
     return False

@@ -151,6 +151,29 @@ def test_prune_keeps_what_another_service_has_declared(cluster, run_collapsed):
     assert ["o/login", "o/new", "o/word"] == [key for key in cluster.store if key.startswith("o/")]
 
 
+@pytest.mark.parametrize("prefix", ["", "copy/"])
+@pytest.mark.parametrize("evidence", ["declaration", "history"])
+def test_the_secrets_of_an_export_stay_hidden_in_a_cluster_that_does_not_know_them(
+    cluster, run_collapsed, prefix, evidence
+):
+    if evidence == "declaration":
+        declare(cluster, secrets=["word"])
+    else:
+        cluster.store[f"_replikv/history/o/word@{1:020}"] = {"format": 1, "old": None, "new": {"omitted": "secret"}}
+    cluster.store["o/word"] = SECRET
+    run_collapsed("backup", "backup")
+    Path("export").write_text(run_collapsed("export", "backup")[0])
+    for each in "o/", "_replikv/":
+        cluster.store.delete_prefix(each)
+    declare(cluster)
+    words = ["import", "export", "--prefix", prefix]
+    for more in [], ["--node-id", "a", "--data-dir", "new"]:
+        assert SECRET not in "".join(run_collapsed(*words, *more, "--dry-run", "--reveal"))
+    run_collapsed(*words)
+    assert SECRET == cluster.store[f"{prefix}o/word"]
+    run_collapsed("get", f"{prefix}o/word", code=9)
+
+
 def test_an_export_does_not_replace_the_clusters_list_of_secrets(cluster, run_collapsed):
     declare(cluster)
     run_collapsed("backup", "backup")

@@ -218,6 +218,28 @@ async def test_classes_that_disagree_stop_writing_and_the_last_to_start_decides(
         assert revision == web.store.revision
 
 
+@pytest.mark.parametrize("names", ["aa", "ab"])
+async def test_classes_that_disagree_on_a_nested_field_stop_writing(autojump_clock, names):
+    queue = create_model("Queue", routing_key=(str, ""))
+    async with running("ab") as peers:
+        for name, kind in zip(names, [queue | None, Annotated[dict[str, str] | None, NOT_SECRET]], strict=True):
+            peers[name].bind("s/", create_model("Shop", queue=(kind, None))())
+        await trio.sleep(5)
+        assert 1 <= peers["a"].store.revision <= 2
+
+
+@pytest.mark.parametrize("value", [10**5000, "[" * 5000 + "@" + "]" * 5000], ids=["digits", "depth"])
+async def test_a_value_that_is_hard_to_examine_does_not_stop_the_peer(autojump_clock, value):
+    async with running("ab") as peers:
+        bound, script = peers.all
+        bound.bind("s/", holder(int | str))
+        for cluster in script, bound:
+            for each in value, 1:
+                await cluster.store.put("s/x", each)
+                await trio.sleep(5)
+        assert 4 == len(list(bound.store.keys("_replikv/history/")))
+
+
 # -- a field becomes ordinary ------------------------------------------------------------------------------------------
 
 
@@ -383,6 +405,21 @@ async def test_an_upgrade_scrubs_the_history_and_a_rollback_still_hides_secrets(
         calls = old.control.operations.Operations(hosts["b"], None)
         assert HIDDEN == (await calls.get("s/hook"))["value"]
         assert "s/api_token" in (await calls.undo_settings(["s/api_token"]))["errors"]
+
+
+async def test_a_deleted_url_that_0_7_0_recorded_as_a_secret_does_not_hide_the_next_value(autojump_clock):
+    secret = {"omitted": "secret"}
+    async with running("ab") as peers:
+        cluster, script = peers.all
+        for value, old, new in (URL, None, secret), (None, secret, None):
+            await (script.store.put("s/x", value) if value else script.store.delete("s/x"))
+            name = f"_replikv/history/s/x@{script.store.revision:020}"
+            await script.store.put(name, {"format": 1, "old": old, "new": new})
+        cluster.bind("s/", holder(str))
+        await script.store.put("s/x", "hello")
+        await trio.sleep(5)
+        assert ["hello"] * 2 == [await shown(each, "s/x") for each in peers.all]
+        assert "hunter2" not in await everything_shown(cluster)
 
 
 async def test_the_golden_declaration_and_history_are_understood(autojump_clock):

@@ -8,8 +8,7 @@ from replikv.cli.importing.running import REQUEST_BYTES, masked
 from replikv.cli.masks import can_mask_values
 from replikv.control.client import ControlClient
 from replikv.control.protocol import LINE_BYTES_MAX
-from replikv.live_settings.declarations import Declaration
-from replikv.live_settings.secrecy import subject_of
+from replikv.live_settings.secrecy import Secrecy
 from replikv.machine.json_values import from_json, to_json
 from replikv.machine.reserved_keys import DECLARATIONS_PREFIX
 from replikv.masking import HIDDEN
@@ -24,21 +23,21 @@ BATCH_BYTES: Final = 64 * 1024
 
 
 class Previews:
-    """Formats stored and imported values. ``peer`` is None for a new cluster, and ``items`` are the file's."""
+    """Formats stored and imported values. ``peer`` is None for a new cluster, and ``exported`` is from the file."""
 
     def __init__(
-        self, peer: ControlClient | None, bindings: list[dict[str, Any]], items: Mapping[str, bytes], *, reveal: bool
+        self,
+        peer: ControlClient | None,
+        bindings: list[dict[str, Any]],
+        exported: Mapping[str, Secrecy],
+        *,
+        reveal: bool,
     ) -> None:
         self._bindings, self._reveal = bindings, reveal
         self._peer = peer if peer is not None and can_mask_values(peer) else None
         self._is_blind = peer is not None and self._peer is None and not reveal
         self._has_masked = False
-        self._exported = [
-            Declaration(key.removeprefix(DECLARATIONS_PREFIX), data)
-            for key, data in items.items()
-            if key.startswith(DECLARATIONS_PREFIX)
-        ]
-        """An export says which of its keys are secrets, which the cluster that it goes to may not know."""
+        self._exported = exported
 
     def of(self, values: Mapping[str, Any], secrets: Collection[str] = ()) -> dict[str, str]:
         """Return a truncated preview of each value, formatted as in an export. ``secrets`` are keys to hide."""
@@ -71,12 +70,12 @@ class Previews:
         return shown
 
     def _masked_here(self, key: str, value: Any) -> Any:
-        subject = subject_of(key)
-        if any(each.hides(subject) for each in self._exported):
+        secrecy = self._exported.get(key) or Secrecy(key)
+        if secrecy.hides():
             return HIDDEN
         if self._reveal or key.startswith(DECLARATIONS_PREFIX):
             return value
-        return to_json(masked(self._bindings, key, from_json(value)))
+        return to_json(masked(self._bindings, key, secrecy.masked(from_json(value))))
 
 
 def _batches(values: dict[str, Any]) -> Iterator[dict[str, Any]]:
