@@ -93,8 +93,9 @@ class Cluster(ClusterBase):
             only to the default transport; pass the secret to a custom transport directly, as in
             ``TcpTransport(secret=..., tls=...)``.
         no_auth: Whether to admit peers that have no secret, as when a service mesh authenticates them. Defaults to the
-            ``REPLIKV_NO_AUTH`` environment variable. Together with a secret, it lets a running cluster get that secret
-            in rolling restarts. Like ``secret``, it applies only to the default transport. See docs/security.md.
+            ``REPLIKV_NO_AUTH`` environment variable, unless you pass ``secret``. Together with a secret, it lets a
+            running cluster get that secret in rolling restarts. Like ``secret``, it applies only to the default
+            transport. See docs/security.md.
 
     Raises:
         ConfigurationError: The arguments conflict with each other or, at startup, with the data on disk. Also raised at

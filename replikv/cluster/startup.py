@@ -127,9 +127,10 @@ class Startup:
             listens = [*listens, stored] if config.workers else [stored]  # a worker's own peer stores nothing
         for listen in filter(None, dict.fromkeys(listens)):
             address = parse_address(listen, listening=True)
+            hosts: list[str] = []
             with contextlib.suppress(OSError), trio.move_on_after(config.settings.connect_timeout_s):
-                resolved = await Dialer().look_up(*address, trio.socket.AI_PASSIVE)
-                refuse_if_exposed(address, (str(sockaddr[0]) for *_, sockaddr in resolved))
+                hosts = [str(sockaddr[0]) for *_, sockaddr in await Dialer().look_up(*address, trio.socket.AI_PASSIVE)]
+            refuse_if_exposed(address, hosts)
 
     async def open_storage(self, *, must_exist: bool) -> Storage:
         """Open the storage. New storage is initialized, unless this peer has to join an existing cluster.

@@ -177,6 +177,11 @@ class EtcdGateway:
             raise ConfigurationError(f"token_ttl_s must be a positive number of seconds, not {token_ttl_s!r}")
         if not isinstance(tls, TlsFiles | ssl.SSLContext | None):
             raise ConfigurationError(f"tls must be a TlsFiles or an ssl.SSLContext, not a {type(tls).__name__}")
+        if isinstance(tls, ssl.SSLContext) and tls.post_handshake_auth and tls.verify_mode is ssl.CERT_REQUIRED:
+            raise ConfigurationError(
+                "tls has post_handshake_auth, so it accepts clients without a certificate: set"
+                " post_handshake_auth = False"
+            )
         if not isinstance(no_auth, bool):
             raise ConfigurationError(f"no_auth must be True or False, not {no_auth!r:.100}")
         self._no_auth = no_auth
@@ -335,8 +340,8 @@ class EtcdGateway:
 
 
 def _requires_certificates(tls: TlsFiles | ssl.SSLContext | None) -> bool:
-    if isinstance(tls, ssl.SSLContext):  # with post_handshake_auth, a TLS 1.3 handshake asks for no certificate
-        return tls.verify_mode is ssl.CERT_REQUIRED and not tls.post_handshake_auth
+    if isinstance(tls, ssl.SSLContext):
+        return tls.verify_mode is ssl.CERT_REQUIRED
     return tls is not None and has_ca(tls)
 
 

@@ -1,6 +1,7 @@
 """The SSL context of a gateway that has ``TlsFiles``, which follows their renewal."""
 
 import contextlib
+import os
 import ssl
 import time
 
@@ -66,7 +67,8 @@ async def follow_files(
 
     await refresh()
     gateways = lifecycle_of(cluster).registrations.gateways
-    gateways.append(findings := lambda: [*own.problems, *own.warnings()])
+    pid = os.getpid()  # a child inherits the list, but not this task
+    gateways.append(findings := lambda: [*own.problems, *own.warnings()] if os.getpid() == pid else [])
     try:
         task_status.started()
         await own.watch(refresh)

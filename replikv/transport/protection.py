@@ -5,7 +5,7 @@ import ssl
 from collections.abc import Iterable
 from typing import Final
 
-from replikv.errors import ConfigurationError
+from replikv.errors import AuthenticationError, ConfigurationError
 from replikv.process.variables import parse_boolean
 from replikv.transport.addresses import Address, is_ip_address
 from replikv.transport.binding import is_exposed
@@ -30,7 +30,7 @@ OPTIONAL_SECRET: Final = (
 """What is reported, after its node id, about a peer whose cluster is halfway to requiring a secret."""
 
 
-class UnprotectedError(ConfigurationError):
+class UnprotectedError(ConfigurationError, AuthenticationError):
     """A peer without credentials was about to listen where other hosts can reach it."""
 
 
@@ -49,8 +49,9 @@ def refuse_if_exposed(address: Address, hosts: Iterable[str]) -> None:
         where = str(address) if is_ip_address(address.host) else f"{address} ({exposed[0]})"
         raise UnprotectedError(
             f"cannot listen on {where} without a secret or TLS, because anyone who can reach it could read and change"
-            ' all data. Generate a secret with python -c "import secrets; print(secrets.token_urlsafe(32))" and set'
-            " REPLIKV_SECRET (secret=) to it on every host. If a service mesh authenticates the peers, or the other"
+            " all data. Set REPLIKV_SECRET (secret=) to the cluster's secret on every host; generate a new one with"
+            ' python -c "import secrets; print(secrets.token_urlsafe(32))".'
+            " If a service mesh authenticates the peers, or the other"
             f" hosts are already running without a secret, set {NO_AUTH_VARIABLE}=true (no_auth=True); see"
             " docs/security.md"
         )

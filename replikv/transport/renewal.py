@@ -14,7 +14,7 @@ from replikv.transport.base import Hello
 from replikv.transport.certificates import Validity, expiry_warning, format_time
 from replikv.transport.connection import Connection
 from replikv.transport.refusals import Cause, Rejection
-from replikv.transport.tls import TlsContexts, describe_defect
+from replikv.transport.tls import TlsContexts, describe_defect, is_from_unknown_issuer
 from replikv.transport.tls_files import Loaded, TlsFileError, WorseFilesError
 from replikv.transport.wire import PeerConnectionError, RenewalNeededError
 
@@ -114,6 +114,11 @@ class OwnCertificate:
         self._failed_at = trio.current_time()
         self._diagnose()
         return True
+
+    def note_inbound_failure(self, error: BaseException) -> None:
+        """Like :meth:`explains`. Any program can dial us and fail, so only our own dials show that a CA is wrong."""
+        if self._defect is not None and not is_from_unknown_issuer(self._defect):
+            self.explains(error)
 
     def warnings(self) -> list[str]:
         """Return the warning about an approaching expiry, if one is due. Thread-safe."""

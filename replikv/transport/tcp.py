@@ -33,6 +33,7 @@ from replikv.transport.links import Backoff, Link, LinkedTransport, admit_expect
 from replikv.transport.outbox import Outbox
 from replikv.transport.protection import (
     OPTIONAL_SECRET,
+    UnprotectedError,
     check_hostname_variable,
     refuse_if_exposed,
     resolve_no_auth,
@@ -89,8 +90,9 @@ class TcpTransport(LinkedTransport):
             as a DNS name. If false, any trusted certificate is accepted for any member. ``REPLIKV_TLS_NAMES=true``
             also turns this on.
         no_auth: whether to admit peers that have no secret, as when a service mesh authenticates them. Defaults to
-            ``REPLIKV_NO_AUTH``. Together with ``secret``, it lets a running cluster get a secret in rolling restarts:
-            the peer uses the secret with peers that have one, and still admits the others. It never turns off TLS.
+            ``REPLIKV_NO_AUTH``, unless you pass ``secret``. Together with a secret, it lets a running cluster get one
+            in rolling restarts: the peer uses the secret with peers that have one, and still admits the others. It
+            never turns off TLS.
 
     If ``secret`` is not given, the ``REPLIKV_SECRET`` environment variable is used if it is set. It may contain several
     secrets, one per line. Likewise, ``tls`` defaults to the files in ``REPLIKV_TLS_CERT``, ``REPLIKV_TLS_KEY`` and
@@ -113,7 +115,8 @@ class TcpTransport(LinkedTransport):
         tls_names: bool = False,
         no_auth: bool | None = None,
     ) -> None:
-        self._no_auth = resolve_no_auth(no_auth)
+        # The variable may be meant for another of the host's clusters, so it never opens one with a secret of its own.
+        self._no_auth = resolve_no_auth(False if no_auth is None and secret is not None else no_auth)
         self._secret = SharedSecret.from_environment() if secret is None else SharedSecret(secret)
         tls = TlsVariables.read() if tls is None else tls
         if tls_names and tls is None:
@@ -413,7 +416,7 @@ class TcpTransport(LinkedTransport):
                 hello, purpose = await self._do_handshake(connection)
             except PeerConnectionError as error:
                 self._log.info("connection not admitted", reason=str(error))
-                self._renewal.own.explains(error)
+                self._renewal.own.note_inbound_failure(error)
             else:
                 if purpose != CALL:
                     self._renewal.record(hello.node_id, connection)
@@ -629,6 +632,8 @@ async def _listen(dialer: Dialer, address: Address, *, loopback_only: bool) -> l
                 if address.port or exc.errno != errno.EADDRINUSE:
                     raise
         return await _listen_on_each(hosts, address.port)
+    except UnprotectedError:
+        raise
     except OSError as exc:
         raise AddressError(exc.errno, f"cannot listen on {address}: {listen_failure(address, exc)}") from exc
 

@@ -27,6 +27,7 @@ __all__ = [
     "TlsSession",
     "complete_handshake",
     "describe_defect",
+    "is_from_unknown_issuer",
     "name_mismatch",
     "presented_validity",
     "unverifying_context",
@@ -227,12 +228,17 @@ def unverifying_context() -> ssl.SSLContext:
     return context
 
 
+def is_from_unknown_issuer(error: PeerConnectionError) -> bool:
+    """Return whether we rejected a certificate because no trusted CA has signed it."""
+    return isinstance(cause := error.__cause__, ssl.SSLCertVerificationError) and cause.verify_code in ISSUER_ERRORS
+
+
 def describe_defect(error: PeerConnectionError) -> str:
     """Return what is wrong with a certificate that we rejected ourselves, to follow "the certificate"."""
     cause = error.__cause__
     if not isinstance(cause, ssl.SSLCertVerificationError):
         return f"is not accepted ({error})"
-    if cause.verify_code in ISSUER_ERRORS:
+    if is_from_unknown_issuer(error):
         return f"is not signed by a trusted CA ({cause.verify_message})"
     return f"fails verification ({cause.verify_message})"
 

@@ -31,14 +31,18 @@ def context(verify_mode, *, deferred=False):
         {"read_only": True},
         {"tls": TlsFiles("cert", "key")},
         {"tls": context(ssl.CERT_OPTIONAL)},
-        {"tls": context(ssl.CERT_REQUIRED, deferred=True)},
     ],
-    ids=["plain", "read-only", "no client CA", "optional certificates", "deferred certificates"],
+    ids=["plain", "read-only", "no client CA", "optional certificates"],
 )
 def test_an_open_gateway_is_refused_beyond_loopback_whatever_the_peers_allow(listen, options, monkeypatch):
     monkeypatch.setenv("REPLIKV_NO_AUTH", "true")
     with pytest.raises(ConfigurationError, match=REFUSAL):
         EtcdGateway(Cluster("a"), listen, **options)
+
+
+def test_a_context_that_would_ask_for_the_certificate_too_late_is_rejected():
+    with pytest.raises(ConfigurationError, match="post_handshake_auth"):
+        EtcdGateway(Cluster("a"), tls=context(ssl.CERT_REQUIRED, deferred=True), users=USERS)
 
 
 @pytest.mark.parametrize("api", [replikv, replikv.aio, replikv.blocking])

@@ -2,8 +2,11 @@
 
 import asyncio
 import contextlib
+import os
 import socket
 import ssl
+import subprocess
+import sys
 
 import pytest
 import structlog.testing
@@ -150,6 +153,25 @@ def test_renewal_with_threads_and_workers(files, tmp_path):
         assert finding(cluster, "etcd gateway expires in 5 days")
         files.renew(also=["renewed"])
         wait_until(lambda: "renewed" in served_names(gateway.address, AUTHORITY))
+
+
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+def test_a_forked_child_does_not_report_its_parents_gateway(files, tmp_path):
+    files.renew(days_left=5.1)
+    script = f"""if True:
+        import os
+        from replikv import TlsFiles
+        from replikv.blocking import Cluster
+        from replikv.blocking.etcd import EtcdGateway
+
+        tls = TlsFiles({str(files.cert)!r}, {str(files.key)!r})
+        with Cluster.from_env(data_dir={str(tmp_path / "data")!r}) as cluster, EtcdGateway(cluster, {LOCAL!r}, tls=tls):
+            if not os.fork():
+                with cluster:
+                    os._exit("gateway" in str(cluster.doctor()))
+            print(os.wait()[1], "gateway" in str(cluster.doctor()))
+    """
+    assert "0 True" in subprocess.check_output([sys.executable, "-c", script], text=True, timeout=60)
 
 
 def test_renewal_with_asyncio(files):

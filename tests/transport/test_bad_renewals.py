@@ -1,6 +1,8 @@
 """Files that other peers would reject do not replace working ones, and a change of CA still succeeds."""
 
+import contextlib
 import itertools
+import ssl
 import time
 
 import pytest
@@ -120,6 +122,20 @@ async def test_a_peer_that_never_trusted_its_own_certificate_can_renew_it(files)
     files.renew(days_left=5.1)
     (warning,) = await peer.poll()
     assert "expires in 5 days" in warning
+
+
+async def test_a_stranger_cannot_make_a_peer_blame_a_certificate_that_it_never_trusted(hosts):
+    hosts.files["a"].trust(OTHER_AUTHORITY)
+    cluster = await hosts.start("a", members={"a": hosts.members["a"]}, workers=False)
+    host, _, port = hosts.members["a"].rpartition(":")
+    stranger = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    stranger.check_hostname, stranger.verify_mode = False, ssl.CERT_NONE
+    with structlog.testing.capture_logs() as logs:
+        with contextlib.suppress(trio.BrokenResourceError):
+            async with await trio.open_ssl_over_tcp_stream(host, int(port), ssl_context=stranger) as stream:
+                await stream.receive_some()
+        await until(lambda: any(line["event"] == "connection not admitted" for line in logs))
+    assert not finding(cluster, "rejects its own certificate")
 
 
 async def test_a_name_that_was_always_missing_does_not_excuse_the_wrong_ca(files):

@@ -19,7 +19,7 @@ from replikv.transport.base import Hello
 
 SECRET = "a secret for this test only"
 QUICK = Settings(heartbeat_interval_s=0.05, election_timeout_s=0.3, reconnect_delay_s=0.01, reconnect_delay_max_s=0.05)
-REFUSAL = r"without a secret or TLS.*secrets\.token_urlsafe\(32\).*REPLIKV_SECRET.*REPLIKV_NO_AUTH=true"
+REFUSAL = r"without a secret or TLS.*REPLIKV_SECRET.*secrets\.token_urlsafe\(32\).*REPLIKV_NO_AUTH=true"
 OWN = f"{HOST}:7100"
 
 
@@ -152,6 +152,11 @@ async def test_the_variable_opts_out_unless_the_argument_is_false(offline, monke
         await assert_refused(Cluster("a", address="public:7100"))
 
 
+async def test_a_missing_secret_is_also_an_authentication_error(offline):
+    with pytest.raises(AuthenticationError, match=REFUSAL):
+        await Cluster("a", address="public:7100").run()
+
+
 def test_an_unclear_opt_out_is_an_error(monkeypatch):
     with pytest.raises(ConfigurationError, match="no_auth must be True or False, not 'false'"):
         Cluster("a", no_auth="false")
@@ -208,6 +213,12 @@ OPEN, CLOSED, BOTH = {"no_auth": True}, {"secret": SECRET}, {"secret": SECRET, "
 async def test_no_auth_makes_the_secret_optional(ours, theirs, joins):
     async with lone(**ours) as host:
         assert joins == await can_join(host, **theirs)
+
+
+async def test_the_variable_does_not_open_a_cluster_that_is_given_its_own_secret(monkeypatch):
+    monkeypatch.setenv("REPLIKV_NO_AUTH", "true")
+    async with lone(**CLOSED) as host:
+        assert not await can_join(host, **OPEN)
 
 
 @pytest.mark.parametrize(("credentials", "is_reported"), [(OPEN, False), (CLOSED, False), (BOTH, True)])
