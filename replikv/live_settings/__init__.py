@@ -50,8 +50,9 @@ writer crashed or the change was a lease expiring.
 characters is masked only where it is a whole word. It is recognized under nested Python, JSON, shell, SQL, URL and HTML
 escaping, but not once it is encoded as Base64 or changed in any other way. Its start or end is masked from twelve
 characters, or from four next to an ellipsis, as when pydantic abbreviates its input. Errors are also searched for an
-object's original secrets, those that its last 64 changes of secrets replaced, and stored ones that its class rejects.
-These texts are not masked, because they rarely reveal anything:
+object's original secrets, stored ones that its class rejects, and the last 64 that the map has replaced in each field,
+however often the application itself modifies the object. A wrapper whose ``get_secret_value()`` raises counts as empty
+until it succeeds. These texts are not masked, because they rarely reveal anything:
 
 - A URL's scheme, the host of a credential's URL, and the keys of a dict such as ``dict[str, SecretStr]``. A long run of
   random letters and digits in such a host or key is still masked, but a UUID is not.

@@ -10,9 +10,8 @@ import contextlib
 import itertools
 import operator
 import types
-from collections import deque
 from collections.abc import Callable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from replikv.introspection.conversion import may_be_json, structured
 from replikv.live_settings.contents import Contents, are_intact, contents_of
@@ -27,17 +26,21 @@ if TYPE_CHECKING:
 __all__ = ["AllSecrets", "BoundSecrets"]
 
 FORMER_SECRETS_MAX: Final = 64
-"""For how many changes a replaced secret is remembered. A connection pool may still be using an old password."""
+"""For how many changes of its field a secret is remembered. A connection pool may still be using an old password.
+
+Each cause of changes is counted separately, because the application may replace a token in a field all the time.
+"""
 
 _UNREADABLE: Final = object()
 """Recorded in place of a value that could not be examined. No field holds it, so the next search tries again."""
-
-_ORDINARY: Final = (str, str | None, list[str], set[str], frozenset[str], tuple[str, ...])
 
 _NOTHING: Final[frozenset[str]] = frozenset()
 
 _guard: Final = ForkGuard()
 """Held while the results of a collection are stored, but never around the application's code."""
+
+
+type _Cause = Literal["update", "application", "rejection"]
 
 
 class _Reading(NamedTuple):
@@ -69,7 +72,8 @@ class BoundSecrets:
         """The declared secrets and the credentials of each field that had any when the object was bound."""
         self._first_texts = _NOTHING.union(*(one.texts for one in self._readings.values()))
         self._rejected: Mapping[str, frozenset[str]] = {}
-        self._former: deque[frozenset[str]] | None = None
+        self._former: dict[tuple[str, _Cause], list[frozenset[str]]] = {}
+        self._sequence = 0  # the binding's, as of the last complete update that has been collected
         self._all: AllSecrets | None = None
         self._positions: dict[str, int] = {}
 
@@ -77,10 +81,9 @@ class BoundSecrets:
         """Have these secrets masked in a cluster's errors from now on. Call this before the object is updated."""
         assert self._all is None, "later secrets would reach only one of the two"
         everything.texts.add(self._first_texts)
-        watched = [key for key in self._paths if _may_be_given_a_secret(self._binding, key)]
         with _guard.lock:
-            start = everything.reserve(self, [self._paths[key][-1] for key in watched])
-            self._all, self._positions = everything, dict(zip(watched, itertools.count(start), strict=False))
+            start = everything.reserve(self, [path[-1] for path in self._paths.values()])
+            self._all, self._positions = everything, dict(zip(self._paths, itertools.count(start), strict=False))
             self._publish(self._readings)
 
     def known(self) -> list[object]:
@@ -88,7 +91,7 @@ class BoundSecrets:
         self.refresh(lambda _: True)
         with _guard.lock:
             current = [one.found for one in self._readings.values()]
-            return [*self.first, *current, *self._rejected.values(), *(self._former or ())]
+            return [*self.first, *current, *self._rejected.values(), *itertools.chain(*self._former.values())]
 
     def before_update(self, settings: object) -> None:
         """Collect whatever the application has put in the fields that ``settings`` is about to replace."""
@@ -100,12 +103,14 @@ class BoundSecrets:
         A value may be large, so its contents are compared only if ``may_be_modified`` returns true for its key.
         """
         while True:
-            before = self._readings
+            before, sequence = self._readings, self._binding.sequence
             changes = dict(self._changes(before, may_be_modified))
             with _guard.lock:
                 if self._readings is before:
+                    cause: _Cause = "application" if self._binding.sequence == self._sequence else "update"
+                    self._sequence = sequence - sequence % 2
                     if changes:
-                        self._replace([(before[key].texts, one.texts) for key, one in changes.items()])
+                        self._replace({key: (before[key].texts, one.texts) for key, one in changes.items()}, cause)
                         self._publish(changes)
                     return all(one.value is not _UNREADABLE for one in changes.values())
 
@@ -118,7 +123,8 @@ class BoundSecrets:
                     texts[key] = stored.result_of(self._stored_texts, key)
             with _guard.lock:
                 before, self._rejected = self._rejected, texts
-                self._replace([(before.get(key, _NOTHING), texts.get(key, _NOTHING)) for key in {*before, *texts}])
+                changes = {key: (before.get(key, _NOTHING), texts.get(key, _NOTHING)) for key in {*before, *texts}}
+                self._replace(changes, "rejection")
 
     def _locate(self, key: str) -> tuple[object, Any]:
         path = self._paths[key]
@@ -171,21 +177,17 @@ class BoundSecrets:
         declared = [plain] if key in binding.secrets else []
         return self._texts(key, declared, binding.credentials.found(key, plain)) - {HIDDEN}
 
-    def _replace(self, changes: list[tuple[frozenset[str], frozenset[str]]]) -> None:
+    def _replace(self, changes: Mapping[str, tuple[frozenset[str], frozenset[str]]], cause: _Cause) -> None:
         """Account for the old and new texts of some fields. The original texts are never counted again, or removed."""
         if self._all is None:
             return
-        replaced: set[str] = set()
-        for old, new in changes:
+        for key, (old, new) in changes.items():
             self._all.texts.add(new - old - self._first_texts)
-            gone = old - new - self._first_texts
-            self._all.texts.remove(gone & replaced)  # two fields had it, but it is remembered only once
-            replaced |= gone
-        if replaced:
-            self._former = self._former or deque()
-            self._former.append(frozenset(replaced))
-            if len(self._former) > FORMER_SECRETS_MAX:
-                self._all.texts.remove(self._former.popleft())
+            if gone := old - new - self._first_texts:
+                former = self._former.setdefault((key, cause), [])
+                former.append(gone)
+                if len(former) > FORMER_SECRETS_MAX:
+                    self._all.texts.remove(former.pop(0))
 
     def _publish(self, changes: Mapping[str, _Reading]) -> None:
         """Record the fields as collected. Their texts must already be searched for, since no search will wait."""
@@ -195,11 +197,6 @@ class BoundSecrets:
             for key, position in reversed(self._positions.items()):
                 if key in changes:
                     self._all.expect(position, changes[key])
-
-
-def _may_be_given_a_secret(binding: Binding, key: str) -> bool:
-    """Return whether a field is worth checking for assignments, which ordinary texts and lists of them are not."""
-    return binding.is_hidden(key) or binding.fields[key].field.annotation not in _ORDINARY
 
 
 class AllSecrets:

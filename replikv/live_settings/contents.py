@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from replikv.introspection.fields import ATOMS, fields_of, library_of
+from replikv.masking import secret_value_of
 
 __all__ = ["Contents", "are_intact", "contents_of"]
 
@@ -103,14 +104,14 @@ def _views_of(kind: type, group: list[Any], *, with_texts: bool) -> tuple[list[A
         return ([], views) if kind is frozendict else (views, [])
     if issubclass(kind, list | set | collections.deque | tuple | frozenset):
         return ([], group) if issubclass(kind, tuple | frozenset) else (group, [])
-    is_immutable = kind.__hash__ not in (None, object.__hash__)  # by convention
+    if _is_scalar(kind):
+        return [], []
     if hasattr(kind, "get_secret_value"):
-        views = [] if is_immutable else [_Result(each.get_secret_value) for each in group]
-        return views, [[each.get_secret_value() for each in group]]
+        return [_Result(partial(secret_value_of, each)) for each in group], [list(map(secret_value_of, group))]
     if library_of(kind) or getattr(kind, "__pydantic_root_model__", False):
         names = list(fields_of(kind)) if library_of(kind) else ["root"]
         return [_Attributes(group, names)] if group else [], []
-    return [_Result(partial(str, each)) for each in group] if with_texts and not is_immutable else [], []
+    return [_Result(partial(str, each)) for each in group] if with_texts else [], []
 
 
 def are_intact(records: Collection[Contents]) -> list[bool]:

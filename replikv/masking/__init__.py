@@ -29,6 +29,7 @@ __all__ = [
     "quotes",
     "redact",
     "redactor",
+    "secret_value_of",
     "texts_of",
     "without_passwords",
 ]
@@ -122,10 +123,20 @@ def quotes(reason: str, secret: str) -> bool:
     return bool(secret) and (secret in reason or repr(secret)[1:-1] in reason)
 
 
+def secret_value_of(wrapper: Any) -> Any:
+    """Return what a wrapper holds, or None while it refuses to say, in which case no new error can quote it either."""
+    try:
+        return wrapper.get_secret_value()
+    except RecursionError:
+        raise
+    except Exception:
+        return None
+
+
 def texts_of(value: Any, *, keys: bool = False) -> Iterator[str]:
     """Iterate over the texts as which a secret value or a part of it, optionally its dict keys, may appear."""
     if hasattr(value, "get_secret_value"):
-        value = value.get_secret_value()
+        value = secret_value_of(value)
     if isinstance(value, str):
         yield value.strip()
         if not may_be_json(value):
@@ -185,7 +196,7 @@ def _add_parts(secrets: Iterable[Any], found: set[str], is_secret_key: _KeyTest)
         if type(value) is str:
             found.update(texts_of(value) if may_be_json(value) else (value, value.strip()))
         elif hasattr(value, "get_secret_value"):
-            _add_parts([value.get_secret_value()], found, None)
+            _add_parts([secret_value_of(value)], found, None)
         elif library_of(type(value)):
             for name, is_shown in _secret_fields(value.__class__):
                 _add_parts([getattr(value, name, None)], found, is_secret_key if is_shown else None)

@@ -6,7 +6,9 @@ be the original: a secret that happens to contain ``%41`` or ``\n`` is reduced i
 """
 
 import html
+import json
 import re
+import urllib.parse
 from collections.abc import Callable
 from typing import Final
 
@@ -16,8 +18,8 @@ LAYERS_MAX: Final = 4
 """How many layers of URL or HTML escaping are undone. Any number of backslashes counts as one layer."""
 
 _LATIN_1: Final = {0xDC00 + byte: byte for byte in range(0x80, 0x100)}
-_CONTROLS: Final = {"n": "\n", "r": "\r", "t": "\t"}
-_AFFECTED: Final = re.compile(r"""[%&\\'" \n]""")
+_CONTROLS: Final = {"b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t"}
+_NEVER_ESCAPED: Final = re.compile(r"[A-Za-z0-9_.~-]*")
 
 
 def _bytes(match: re.Match[str]) -> str:
@@ -41,7 +43,7 @@ _ESCAPES: Final[list[_Rule]] = [
     ("\\x", re.compile(r"\\x[0-9A-Fa-f]{2}(?:\\x[0-9A-Fa-f]{2})*"), _bytes),
     ("\\u", re.compile(r"\\u[0-9A-Fa-f]{4}(?:\\u[0-9A-Fa-f]{4})*"), _utf_16),
     ("\\U", re.compile(r"\\U(000[0-9A-Fa-f]{5})"), lambda m: chr(int(m[1], 16))),
-    ("\\", re.compile(r"\\[nrt]"), lambda m: _CONTROLS[m[0][1]]),
+    ("\\", re.compile(r"\\[bfnrt]"), lambda m: _CONTROLS[m[0][1]]),
 ]
 
 _PADDING: Final[list[_Rule]] = [
@@ -89,8 +91,14 @@ class Unescaped:
 
 def spellings_of(secret: str) -> set[str]:
     """Return the forms in which a secret may appear in a text, or in the unescaped version of that text."""
-    if not _AFFECTED.search(secret):
+    if _NEVER_ESCAPED.fullmatch(secret):
         return {secret}
     # A query string has plus signs for spaces. A quote at either end merges with the quotes around the secret.
     reduced = {Unescaped(each).text.strip("'\"") for each in {secret, secret.replace(" ", "+")}}
-    return {secret, *filter(str.strip, reduced)}
+    reduced = {each for each in reduced if len(each) > 1 and each.strip()}  # "%2e" must not hide every full stop
+    # An end of the secret can form an escape with the character beside it, as in ``CORP\root``, and is then reduced
+    # differently. The spellings with one layer of escaping are therefore searched for as they are.
+    data = secret.encode(errors="replace")
+    python = repr(secret)[1:-1], repr(f'"{secret}')[2:-1], repr(data)[2:-1]
+    urls = urllib.parse.quote(data), urllib.parse.quote(data, safe=""), urllib.parse.quote_plus(data)
+    return {secret, *python, *urls, json.dumps(secret)[1:-1], *reduced}

@@ -1,6 +1,7 @@
 """Finds secrets and their abbreviations in a text, in a time that does not grow with the number of secrets."""
 
 import bisect
+import functools
 import itertools
 import operator
 import re
@@ -29,6 +30,7 @@ _WINDOW_CHARACTERS: Final = 64
 
 _ELLIPSIS: Final = re.compile(r"[ \[\]<>()]{0,2}(?:\.\.\.|…)")
 _ESCAPE_CHARACTERS_MAX: Final = 9
+_CUT_CHARACTERS_MAX: Final = FRAGMENT_CHARACTERS_MIN + _ESCAPE_CHARACTERS_MAX + len(" [...")
 _WORDS: Final = re.compile(r"[A-Z]?[a-z ]+[A-Z]?|[A-Z ]+|[0-9]+")  # in either direction
 
 _guard: Final = ForkGuard()
@@ -117,16 +119,27 @@ class _Starts:
     def find(self, text: str) -> Iterator[tuple[int, int]]:
         """Yield the position and length of each secret in a text, and of each beginning that would reveal one."""
         resume: dict[str, int] = {}  # without it, a secret such as "xxxx..." would take quadratic time
-        for start, key in self._keys_in(text):
-            if start >= resume.get(key, 0) and (length := self._revealed(text, start, key)):
+        # A key such as "0000" can be everywhere. Unless an ellipsis follows, a few characters rule such a place out.
+        revealed_by = functools.lru_cache(1024)(self._revealed)
+        has_cuts = _has_ellipsis(text)
+        for start, key in self._keys_in(text, has_cuts=has_cuts):
+            if start < resume.get(key, 0):
+                continue
+            before = 1 if start else 0
+            is_possible = revealed_by(text[start - before : start + FRAGMENT_CHARACTERS_MIN], before, key) or (
+                has_cuts and _has_ellipsis(text[start : start + _CUT_CHARACTERS_MAX])
+            )
+            if is_possible and (length := self._revealed(text, start, key)):
                 resume[key] = start + length
                 yield start, length
 
-    def _keys_in(self, text: str) -> Iterator[tuple[int, str]]:
+    def _keys_in(self, text: str, *, has_cuts: bool) -> Iterator[tuple[int, str]]:
         if len(self._by_key) <= _FEW_KEYS:
-            for key in list(self._by_key):
+            for key, alike in self._by_key.copy().items():
+                only = alike[:2]
+                sought = only[0][:FRAGMENT_CHARACTERS_MIN] if len(only) == 1 and not has_cuts else key
                 start = -1
-                while (start := text.find(key, start + 1)) >= 0:
+                while (start := text.find(sought, start + 1)) >= 0:
                     yield start, key
             return
         for length in self._key_lengths:
@@ -180,6 +193,10 @@ class _Starts:
             if is_prose and self._landmark not in text[max(start - 48, 0) : start]:  # as in "trying to connect..."
                 return 0
         return cut.start() - start
+
+
+def _has_ellipsis(text: str) -> bool:
+    return "..." in text or "…" in text
 
 
 def _is_escape_remnant(text: str) -> bool:

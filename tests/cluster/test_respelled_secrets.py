@@ -1,12 +1,15 @@
 """A secret is masked however an error escapes or abbreviates it, and an error without a secret is left alone."""
 
 import itertools
+import json
 import random
 import reprlib
 import string
 import textwrap
+import urllib.parse
 
 import pytest
+from support.costs import counting_calls
 from support.real_errors import FAILURES, RESPELLINGS, Database, message_of
 from support.tiers import long
 
@@ -53,6 +56,28 @@ def test_a_secret_is_masked_under_any_three_layers_of_escaping(seed):
         assert (0, "before ", " after") == (leaked(masked), masked[:7], masked[-6:]), (secret, names, masked)
 
 
+@pytest.mark.parametrize("spell", [repr, json.dumps, urllib.parse.quote, urllib.parse.quote_plus, str.encode])
+def test_a_secret_is_masked_although_it_forms_an_escape_with_its_neighbours(spell):
+    starts, ends = ["r", "n", "t", "b", "f", "x41", "41", "amp;"], ["", "\\", "%", "%4", "&"]
+    for start, middle, end in itertools.product(starts, "\\ü/' \b\f", ends):
+        mask = redactor([secret := f"{start}GJ{middle}KQ{end}"])
+        for before, after in itertools.product(["", "corp\\", "100%", "&"], ["", "next", "1", "lt;"]):
+            assert not leaked(masked := mask(str(spell(before + secret + after)))), (secret, masked)
+
+
+def test_json_control_characters_are_recognized_under_further_escaping():
+    assert f"'\"{HIDDEN}\"'" == redact(repr(json.dumps("GJ\bK\fQ")), ["GJ\bK\fQ"])
+
+
+@pytest.mark.parametrize(("others", "end"), [(0, ""), (0, " etc..."), (150, "")])
+def test_a_text_that_is_full_of_the_start_of_a_secret_takes_few_calls(others, end):
+    mask, text = redactor(["0000111122223333", *tokens(random.Random(0), others)]), "0" * 2000 + end
+    with counting_calls() as calls:
+        assert text == mask(text)
+    assert calls.total() < (6 * len(text) if others or end else 100)
+    assert text + HIDDEN == mask(text + "0000111122223333")
+
+
 @pytest.mark.parametrize("seed", SEEDS)
 def test_at_most_three_characters_remain_wherever_pydantic_cuts_a_secret(seed):
     rng = random.Random(seed)
@@ -80,6 +105,7 @@ def test_at_most_three_characters_remain_wherever_pydantic_cuts_a_secret(seed):
         ),
         ("4821", "{'pin': '482...le.org'}", "{'pin': #le.org'}"),
         ("connect4ever", "trying to connect...", "trying to connect..."),
+        ("%2e", "no file x.py", "no file x.py"),
         ("nice'try", r"DOMAIN\nice'try", r"DOMAIN\#"),
     ],
 )

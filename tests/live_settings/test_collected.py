@@ -1,8 +1,11 @@
 """Secrets are collected when the settings change, and an error never misses one because of that."""
 
 import collections
+import copy
 import dataclasses
+import json
 import os
+import pickle
 import sys
 import threading
 from typing import Any
@@ -29,7 +32,14 @@ class Vault:
     value = "sealed"
 
     def get_secret_value(self):
+        if self.value is None:
+            raise RuntimeError("sealed")
         return self.value
+
+
+class NamedVault(Vault):
+    def __hash__(self):
+        return 0
 
 
 @dataclasses.dataclass
@@ -42,6 +52,9 @@ class Tenant:
     options: dict[str, Any] = dataclasses.field(default_factory=lambda: {"mail": ({"user": "ann"},)})
     wrapped: Any = dataclasses.field(default_factory=lambda: Secret[list]([]))
     vault: Any = dataclasses.field(default_factory=Vault, repr=False)
+    named: Any = dataclasses.field(default_factory=NamedVault, repr=False)
+    extra: str = "{}"
+    brokers: list[str] = dataclasses.field(default_factory=list)
     text: Any = dataclasses.field(default_factory=lambda: collections.UserList(["x"]), repr=False)
 
 
@@ -68,6 +81,11 @@ MODIFICATIONS = {
     "new credential": lambda tenant: tenant.options["mail"][0].update(password=SECRET),
     "inside a secret": lambda tenant: tenant.wrapped.get_secret_value().append(SECRET),
     "own wrapper": lambda tenant: setattr(tenant.vault, "value", SECRET),
+    "hashable wrapper": lambda tenant: setattr(tenant.named, "value", SECRET),
+    "JSON text": lambda tenant: setattr(tenant, "extra", json.dumps({"password": SECRET})),
+    "JSON text in a list": lambda tenant: tenant.brokers.append(json.dumps({"password": SECRET})),
+    "restored state": lambda tenant: setattr(tenant, "__dict__", vars(copy.deepcopy(Tenant(word=SECRET)))),
+    "unpickled object": lambda tenant: setattr(tenant, "login", pickle.loads(pickle.dumps(Login(word=SECRET)))),
     "unknown class": lambda tenant: tenant.text.append(SECRET),
 }
 
@@ -82,7 +100,9 @@ async def test_a_secret_that_the_application_puts_in_the_object_is_masked(name, 
         MODIFICATIONS[name](tenant)
         if is_replaced:
             values = {"word": "a", "login/word": "b", "spare/word": "c", "replicas": [], "options": {}, "vault": None}
-            await cluster.store.scoped("t/2/").update(values | {"wrapped": None, "text": None})
+            await cluster.store.scoped("t/2/").update(
+                values | {"wrapped": None, "text": None, "named": None, "extra": "", "brokers": ["a"]}
+            )
         quoted = str(["x", SECRET]) if name == "unknown class" else SECRET
         assert HIDDEN == cluster.job_host.redact(quoted)
 
@@ -117,6 +137,37 @@ async def test_an_old_secret_is_forgotten_unless_a_field_still_has_it(autojump_c
             await cluster.store.update({"a/word": f"<{number}>", "a/login/word": f"<{number}>"})
         expected = {"original": True, SECRET: True, "<0>": False, "<1>": True}
         assert expected == {word: is_masked(cluster, word) for word in expected}
+
+
+@pytest.mark.parametrize("way", ["in place", "assignment", "another field"])
+async def test_a_rotated_secret_is_remembered_however_often_something_else_changes(way, autojump_clock):
+    async with Cluster("a") as cluster:
+        tenant = cluster.bind("t/", Tenant())
+        for password in SECRET, "rotated":
+            await cluster.store.put("t/options", {"password": password})
+        for number in range(FORMER_SECRETS_MAX + 2):
+            token = f"<token {number}>"
+            if way == "in place":
+                tenant.options["token"] = token
+            elif way == "assignment":
+                tenant.options = {"token": token}
+            else:
+                await cluster.store.put("t/word", token)
+            assert is_masked(cluster, token)
+        assert (True, False) == (is_masked(cluster), is_masked(cluster, "<token 0>"))
+
+
+@pytest.mark.parametrize("is_secret", [False, True])
+@pytest.mark.parametrize("wrap", [lambda each: each, lambda each: [each], lambda each: {"token": each}])
+def test_a_wrapper_that_fails_hides_no_errors_and_is_asked_again(is_secret, wrap):
+    cluster, vault = Cluster("a"), Vault()
+    vault.value = None
+    kind = dataclasses.make_dataclass("Lazy", [("value", Any, dataclasses.field(repr=not is_secret))])
+    cluster.bind("t/", kind(wrap(vault)))
+    assert "bad" == cluster.job_host.redact("bad")
+    for vault.value in SECRET, None:
+        assert is_masked(cluster) or not is_secret
+        assert "bad" == cluster.job_host.redact("bad")
 
 
 def test_errors_are_hidden_only_while_a_secret_cannot_be_examined():
