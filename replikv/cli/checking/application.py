@@ -12,7 +12,9 @@ from replikv.cluster.cluster import Cluster
 from replikv.cluster.instances import CHECK_VARIABLE, early_observers, isolate_for_check
 from replikv.cluster.lowlevel import lifecycle_of
 from replikv.errors import ConfigurationError
-from replikv.masking import HIDDEN, error_text
+from replikv.live_settings.credentials import is_credential
+from replikv.live_settings.quotations import credential_texts
+from replikv.masking import HIDDEN, error_text, redact
 
 __all__ = ["import_application"]
 
@@ -30,6 +32,7 @@ def import_application(target: str) -> list[Cluster]:
     early_observers.extend([isolate_for_check, clusters.append])
     sys.path.insert(0, os.getcwd())
     sys.dont_write_bytecode = True
+    credentials = _credentials_in_environment()  # the module may remove them
     try:
         imported = importlib.import_module(module)
         found = operator.attrgetter(name.removesuffix("()"))(imported) if name else None
@@ -40,7 +43,8 @@ def import_application(target: str) -> list[Cluster]:
     except KeyboardInterrupt:
         raise
     except BaseException as exc:  # even sys.exit(0) must not pass for a successful check
-        raise ConfigurationError(f"cannot import {target}: {_describe(exc, module, clusters)}") from None
+        reason = _describe(exc, module, clusters, credentials | _credentials_in_environment())
+        raise ConfigurationError(f"cannot import {target}: {reason}") from None
     if bound := [cluster for cluster in clusters if lifecycle_of(cluster).registrations.bindings]:
         return bound
     raise ConfigurationError(
@@ -49,11 +53,16 @@ def import_application(target: str) -> list[Cluster]:
     )
 
 
-def _describe(error: BaseException, module: str, clusters: list[Cluster]) -> str:
+def _credentials_in_environment() -> set[str]:
+    names = [name for name in os.environ if is_credential(name) and name not in ("PWD", "OLDPWD")]
+    return {text for name in names for text in credential_texts([os.environ.get(name, "")], name)}
+
+
+def _describe(error: BaseException, module: str, clusters: list[Cluster], credentials: set[str]) -> str:
     """Say what went wrong and where."""
     if isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}."):
         return f"there is no module {error.name!r} in {os.getcwd()} or on the module search path"
-    text = error_text(describe_failure(error))
+    text = redact(error_text(describe_failure(error)), credentials)
     for cluster in clusters:
         text = lifecycle_of(cluster).registrations.bindings.redact(text)
     frames = [frame for frame in traceback.extract_tb(error.__traceback__) if frame.name == "<module>"]

@@ -62,7 +62,9 @@ def check(
     isolated only if it inherits the environment.
 
     The output never quotes secrets, credentials, or the value of a key that has no field. If the import fails, the
-    error shows the exception's type and location, but hides every value in its message.
+    error shows the exception's type and location, and only the constant text and field names in its message. The
+    messages of replikv, and those about a wrong name such as an unknown argument or module, are shown whole, except for
+    the secrets of bound objects, URL passwords, and environment variables that are named like credentials.
 
     Typed maps, objects that are bound after the import, and job schedules that come from a setting are not checked. It
     is an error if the module binds nothing, or if none of the file's keys is under a bound prefix. A cluster with
