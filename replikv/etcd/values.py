@@ -38,7 +38,7 @@ STALE_DELETE_BATCH: Final = 100
 """The number of hidden keys to delete per transaction when cleaning up JSON text that is no longer needed."""
 
 PREVIEW_BYTES: Final = 100
-"""The number of bytes of a rejected value to include in the error message."""
+"""The number of bytes of a key to include in the error message."""
 
 
 class ValueCodec:
@@ -163,10 +163,9 @@ def _parse(key: str, data: bytes) -> tuple[Any, str | None]:
         value = json.loads(text, parse_constant=_reject_constant)
         return value, None if to_json(value) == text else text
     except ValueError, RecursionError:
-        shown = data[:PREVIEW_BYTES].decode(errors="replace")
         raise GrpcError(
             Status.INVALID_ARGUMENT,
-            f"replikv: the value of {key[:PREVIEW_BYTES]!r} must be JSON, but {shown!r} is not valid JSON",
+            f"replikv: the value of {key[:PREVIEW_BYTES]!r} must be valid JSON",  # the value may be a secret
         ) from None
 
 

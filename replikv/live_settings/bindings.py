@@ -18,7 +18,7 @@ from replikv.live_settings.attribution import Attribution, current_attribution
 from replikv.live_settings.binding import Binding, Values
 from replikv.live_settings.collected import AllSecrets
 from replikv.live_settings.copies import LastValidCopies
-from replikv.live_settings.effective import LAST_VALID_PREFIX, EffectiveValues
+from replikv.live_settings.effective import EffectiveValues
 from replikv.live_settings.findings import Finding, unknown_key, value_findings
 from replikv.live_settings.index import BindingIndex
 from replikv.live_settings.recorder import Recorder
@@ -27,7 +27,7 @@ from replikv.live_settings.upkeep import SecrecyUpkeep
 from replikv.live_settings.writes import branches_of, writes_of
 from replikv.machine.commands import Operation
 from replikv.machine.keyspace import Keyspace
-from replikv.machine.reserved_keys import RESERVED_PREFIX
+from replikv.machine.reserved_keys import LAST_VALID_PREFIX, RESERVED_PREFIX
 from replikv.machine.txn import RawTxn
 from replikv.masking import error_text, redact, redactor
 from replikv.peer.replicator import Propose, Replicator

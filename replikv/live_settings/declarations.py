@@ -10,7 +10,7 @@ import contextlib
 import functools
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Final
 
 from replikv.errors import EncodingError
@@ -20,7 +20,7 @@ from replikv.machine.keyspace import Keyspace
 from replikv.machine.reserved_keys import DECLARATIONS_PREFIX
 from replikv.machine.values import decode_value, encode_value
 
-__all__ = ["FORMAT", "Declaration", "declarations_above", "prefixes_of", "updated_declaration"]
+__all__ = ["Declaration", "declarations_above", "prefixes_of", "updated_declaration"]
 
 FORMAT: Final = 1
 
@@ -42,7 +42,37 @@ class Declaration:
         self.fields: dict[str, bool | None] = {
             prefix + name: one for name, one in fields.items() if type(name) is str and one in (True, False, None)
         }
-        self.credentials = Credentials(prefix, self.fields, _keys(prefix, stored.get("not_secret")))
+        self.not_secret = _keys(prefix, stored.get("not_secret"))
+
+    @functools.cached_property
+    def credentials(self) -> Credentials:
+        """Finds the credentials under the prefix."""
+        return Credentials(self.prefix, self.fields, self.not_secret)
+
+    def merged_with(
+        self,
+        fields: Mapping[str, bool | None],
+        secrets: Collection[str],
+        not_secret: Collection[str],
+        *,
+        overrules: bool = False,
+    ) -> Declaration:
+        """Return a copy that includes another class. Unless that ``overrules`` it, it keeps its credential verdicts."""
+        added = {key: verdict for key, verdict in fields.items() if overrules or key not in self.fields}
+        merged = Declaration(self.prefix, None)
+        merged.fields, merged.secrets = self.fields | added, self.secrets.union(secrets)
+        merged.not_secret = self.not_secret.difference(added) | (added.keys() & not_secret)
+        return merged
+
+    def encoded(self) -> bytes:
+        """Return the value to store."""
+        value = {
+            "format": FORMAT,
+            "fields": {key.removeprefix(self.prefix): verdict for key, verdict in self.fields.items()},
+            "secrets": sorted(key.removeprefix(self.prefix) for key in self.secrets),
+            "not_secret": sorted(key.removeprefix(self.prefix) for key in self.not_secret),
+        }
+        return encode_value(value, sys.maxsize)
 
     def hides(self, key: str) -> bool:
         """Return whether :meth:`Binding.hides` is true of this key for any class that has been bound to the prefix."""
@@ -76,22 +106,10 @@ def updated_declaration(data: bytes | None, bindings: list[Binding], *, overrule
     Two classes may disagree on whether a field is a credential. Unless these bindings ``overrule`` the declaration, its
     verdicts stay, so that two processes do not keep undoing each other's writes.
     """
-    prefix = bindings[0].prefix
-    stored = _decoded(prefix, data)
-    old = (stored.secrets, stored.fields, set(stored.credentials.not_secret))
-    secrets, fields, not_secret = set(old[0]), dict(old[1]), set(old[2])
-    for binding in bindings:
-        secrets.update(binding.secrets)
-        for key, verdict in binding.credentials.fields.items():
-            if overrules or key not in fields:
-                fields[key] = verdict
-                (not_secret.add if key in binding.credentials.not_secret else not_secret.discard)(key)
-    if (secrets, fields, not_secret) == old:
-        return None
-    value = {
-        "format": FORMAT,
-        "fields": {key.removeprefix(prefix): verdict for key, verdict in fields.items()},
-        "secrets": sorted(key.removeprefix(prefix) for key in secrets),
-        "not_secret": sorted(key.removeprefix(prefix) for key in not_secret),
-    }
-    return encode_value(value, sys.maxsize)
+    merged = stored = _decoded(bindings[0].prefix, data)
+    for each in bindings:
+        merged = merged.merged_with(
+            each.credentials.fields, each.secrets, each.credentials.not_secret, overrules=overrules
+        )
+    is_same = (merged.fields, merged.secrets, merged.not_secret) == (stored.fields, stored.secrets, stored.not_secret)
+    return None if is_same else merged.encoded()

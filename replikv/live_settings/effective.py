@@ -12,13 +12,10 @@ from replikv.live_settings.stored import Stored, StoredValues
 from replikv.live_settings.templates import Version
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.record import Record, is_live, mod_revision_of, unpack_record, value_of
+from replikv.machine.reserved_keys import LAST_VALID_PREFIX
 from replikv.machine.values import encode_value
 
-__all__ = ["LAST_VALID_PREFIX", "EffectiveValues"]
-
-LAST_VALID_PREFIX: Final = "_replikv/last-right/"
-"""The key prefix for saved copies. While a key's value or deletion is rejected, a copy of its last valid value is kept
-under this prefix (see ``copies.py``)."""
+__all__ = ["EffectiveValues"]
 
 VERSIONS_MAX: Final = 32
 """The number of recent versions of a key that are searched for its last valid value."""

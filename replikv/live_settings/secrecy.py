@@ -20,13 +20,12 @@ from typing import Any, Final, NamedTuple
 from replikv.live_settings import history
 from replikv.live_settings.credentials import DEPTH_MAX, Credentials
 from replikv.live_settings.declarations import declarations_above, prefixes_of
-from replikv.live_settings.effective import LAST_VALID_PREFIX
 from replikv.live_settings.history import CREDENTIAL, SECRET, setting_of, with_values
 from replikv.live_settings.index import BindingIndex
 from replikv.live_settings.objects import same
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.ranges import KeyRange
-from replikv.machine.reserved_keys import DECLARATIONS_PREFIX, HISTORY_PREFIX, RESERVED_PREFIX
+from replikv.machine.reserved_keys import DECLARATIONS_PREFIX, HISTORY_PREFIX, LAST_VALID_PREFIX, RESERVED_PREFIX
 from replikv.masking import SHORT_CHARACTERS_MAX, texts_of, without_passwords
 
 __all__ = ["Secrecy", "SecrecyScan", "has_password", "secrecy_of", "subject_of"]
@@ -137,7 +136,7 @@ def secrecy_of(index: BindingIndex, keyspace: Keyspace, key: str) -> Secrecy:
     declarations = list(declarations_above(keyspace, subject))
     # A class knows best whether its own field is a credential.
     known = {each.prefix for each in bindings if subject in each.fields}
-    declared = {each.prefix: each.credentials for each in declarations if each.prefix not in known}
+    declared = {each.prefix: each.credentials for each in declarations if each.fields and each.prefix not in known}
     credentials = [each.credentials for each in bindings if each.prefix not in declared] + [*declared.values()]
     is_declared = any(each.hides(subject) for each in declarations)
     reasons = history.omissions(keyspace, subject, only_with_secrets=not is_declared)

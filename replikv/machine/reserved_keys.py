@@ -8,11 +8,13 @@ __all__ = [
     "DECLARATIONS_PREFIX",
     "DRAINS_PREFIX",
     "HISTORY_PREFIX",
+    "LAST_VALID_PREFIX",
     "LIMITS_PREFIX",
     "RESERVED_END",
     "RESERVED_PREFIX",
     "hides_reserved",
     "visible_parts",
+    "with_prefix",
 ]
 
 RESERVED_PREFIX: Final = "_replikv/"
@@ -30,11 +32,22 @@ HISTORY_PREFIX: Final = RESERVED_PREFIX + "history/"
 DECLARATIONS_PREFIX: Final = RESERVED_PREFIX + "secrets/"
 """The prefix of the lists of secret settings (see ``live_settings/declarations.py``)."""
 
+LAST_VALID_PREFIX: Final = RESERVED_PREFIX + "last-right/"
+"""The prefix of the copies of settings' last valid values (see ``live_settings/copies.py``)."""
+
 DRAINS_PREFIX: Final = RESERVED_PREFIX + "drained/"
 """The prefix of the records of drained endpoints (see ``services/drains.py``)."""
 
 LIMITS_PREFIX: Final = RESERVED_PREFIX + "limits/"
 """The prefix of rate limit windows (see ``limits.py``)."""
+
+
+def with_prefix(prefix: str, key: str) -> str:
+    """Return a key's name once the map has moved under a prefix. What is known about a setting moves along with it."""
+    for own in HISTORY_PREFIX, DECLARATIONS_PREFIX, LAST_VALID_PREFIX:
+        if key.startswith(own):
+            return own + prefix + key.removeprefix(own)
+    return prefix + key
 
 
 def hides_reserved(keys: KeyRange) -> bool:

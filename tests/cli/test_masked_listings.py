@@ -160,7 +160,7 @@ def test_the_secrets_of_an_export_stay_hidden_in_a_cluster_that_does_not_know_th
         declare(cluster, secrets=["word"])
     else:
         cluster.store[f"_replikv/history/o/word@{1:020}"] = {"format": 1, "old": None, "new": {"omitted": "secret"}}
-    cluster.store["o/word"] = SECRET
+    cluster.store["o/word"] = cluster.store["_replikv/last-right/o/word"] = SECRET
     run_collapsed("backup", "backup")
     Path("export").write_text(run_collapsed("export", "backup")[0])
     for each in "o/", "_replikv/":
@@ -169,9 +169,24 @@ def test_the_secrets_of_an_export_stay_hidden_in_a_cluster_that_does_not_know_th
     words = ["import", "export", "--prefix", prefix]
     for more in [], ["--node-id", "a", "--data-dir", "new"]:
         assert SECRET not in "".join(run_collapsed(*words, *more, "--dry-run", "--reveal"))
-    run_collapsed(*words)
+    for _ in range(2):
+        run_collapsed(*words)
     assert SECRET == cluster.store[f"{prefix}o/word"]
-    run_collapsed("get", f"{prefix}o/word", code=9)
+    for each in "", "_replikv/":
+        assert SECRET not in "".join(run_collapsed("get", each, "--prefix", "--reveal", code=9))
+    run_collapsed(*words, "--node-id", "a", "--data-dir", "new")
+    own = "secrets" if evidence == "declaration" else "history"
+    assert f'"_replikv/{own}/{prefix}o/' in run_collapsed("export", "new")[0]
+
+
+def test_a_refused_import_declares_nothing(cluster, run_collapsed):
+    lines = [{"format": "replikv-export", "format-version": 1}, {"key": "word", "value": SECRET}]
+    lines += [{"key": f"_replikv/history/word@{1:020}", "value": {"old": None, "new": {"omitted": "secret"}}}]
+    Path("export").write_text("\n".join(map(json.dumps, lines)))
+    cluster.store[f"_replikv/history/o/unbound@{1:020}"] = cluster.store["o/unbound"] = 1
+    revision = cluster.store.revision
+    assert "no process on this host" in run_collapsed("import", "export", "--prefix", "o/", "--prune", code=1)[1]
+    assert revision == cluster.store.revision
 
 
 def test_an_export_does_not_replace_the_clusters_list_of_secrets(cluster, run_collapsed):

@@ -105,6 +105,6 @@ async def test_stored_json_text_is_dropped_with_its_value():
 async def test_invalid_json_is_refused(text):
     """The error explains the problem, and nothing is changed."""
     async with Cluster("a") as cluster, connected(cluster, json=["j/"]) as client:
-        with pytest.raises(GrpcError, match=r"must be JSON, but .+ is not valid JSON"):
+        with pytest.raises(GrpcError, match="must be valid JSON"):
             await client.put(b"j/a", text)
         assert [FIRST_REVISION_KEY] == list(cluster.store.keys(start="_replikv/"))
