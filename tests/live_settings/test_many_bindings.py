@@ -24,6 +24,7 @@ async def test_the_cost_of_a_bind_or_write_does_not_grow_with_the_number_of_bind
 
     async def add(number):
         tenant = cluster.bind(f"t/{number}/", Tenant())
+        await trio.testing.wait_all_tasks_blocked()  # a write that races with the declaration takes a second round
         for key in f"t/{number}/high", "t/high", "other":
             await cluster.store.put(key, number)
         await trio.testing.wait_all_tasks_blocked()
