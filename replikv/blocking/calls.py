@@ -19,6 +19,7 @@ from replikv.bridge.entries import BlockEntry
 from replikv.bridge.loop import NO_ARGUMENTS, POLL_INTERVAL_S, Call, CallCancelledError, PeerLoop
 from replikv.bridge.wrappers import BaseCaller
 from replikv.errors import (
+    ClusterClosedError,
     ConfigurationError,
     ReplikvError,
     WrongThreadError,
@@ -79,7 +80,8 @@ class Caller(BaseCaller):
 
     async def until_closed(self, function: Callable[[], Awaitable[None]]) -> None:
         """Run a function in the peer loop, and cancel it when the cluster closes."""
-        with trio.CancelScope() as scope:
+        # A function that is still starting can notice that the cluster has closed before it is cancelled.
+        with contextlib.suppress(ClusterClosedError), trio.CancelScope() as scope:
             self._cancel_on_close.append(scope)
             await function()
 
