@@ -28,12 +28,6 @@ def _boolean(value: object) -> bool:
     return value
 
 
-def _flag(value: object) -> bool:
-    if not isinstance(value, bool):
-        raise _WrongTypeError("true or false, without quotes")
-    return value
-
-
 def _seconds(value: object) -> float:
     try:
         return float(_text(value))
@@ -70,7 +64,7 @@ OPTIONS: Final[Mapping[str, Callable[[object], Any]]] = {
     "etcd_client_ca": _text,
     "etcd_hosts": _texts,
     "etcd_key": _text,
-    "etcd_no_auth": _flag,
+    "etcd_no_auth": _boolean,
     "etcd_token_ttl_s": _seconds,
     "join": _texts,
     "json": _prefixes,

@@ -4,17 +4,14 @@ import collections
 import contextlib
 import itertools
 import operator
-import types
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from replikv.introspection.fields import ATOMS, fields_of, library_of
-from replikv.masking import secret_value_of
+from replikv.masking import DICTS, secret_value_of
 
 __all__ = ["Contents", "are_intact", "contents_of"]
-
-_MAPPINGS: Final = (dict, types.MappingProxyType, collections.ChainMap, collections.UserDict)
 
 
 class Contents(NamedTuple):
@@ -99,7 +96,7 @@ def _is_scalar(kind: type) -> bool:
 
 def _views_of(kind: type, group: list[Any], *, with_texts: bool) -> tuple[list[Any], list[Any]]:
     """Return iterables over the parts of some objects of one class: those that can change, and those that cannot."""
-    if issubclass(kind, (*_MAPPINGS, frozendict)):
+    if issubclass(kind, DICTS):
         views = [*group, *(each.values() for each in group)]
         return ([], views) if kind is frozendict else (views, [])
     if issubclass(kind, list | set | collections.deque | tuple | frozenset):

@@ -141,13 +141,13 @@ def omissions(keyspace: Keyspace, key: str, *, only_with_secrets: bool) -> list[
     The deletion of an omitted value has the reason "deleted". With ``only_with_secrets``, the list may be empty unless
     a value is omitted as a secret, which is faster.
     """
-    records = {name: value_of(record) for name, record in _records_of(keyspace, key)}
-    if only_with_secrets and not any(b"fsecret" in record for record in records.values()):
+    records = dict(_records_of(keyspace, key))
+    if only_with_secrets and not any(b"fsecret" in value_of(record) for record in records.values()):
         return []
     found: list[tuple[int, str | None]] = []
-    for entry in entries_of(keyspace, key):
+    for entry in sorted(_entry(keyspace, name, record) for name, record in records.items()):
         old = new = _SOME_VALUE
-        if b"omitted" in records[entry.key]:
+        if b"omitted" in value_of(records[entry.key]):
             record = read_record(keyspace, entry.key)
             old, new = record["old"], record["new"]
         if old and (not found or old.get("omitted") == "secret"):  # otherwise, the previous record has it

@@ -226,8 +226,9 @@ def _scrubbed(index: BindingIndex, keyspace: Keyspace, name: str) -> bytes | Non
     stored, secrecy = history.stored_record(keyspace, name), secrecy_of(index, keyspace, key)
     record = history.checked(stored)
     clean = secrecy.without_credentials(secrecy.without_secrets(record, entry.position, secrecy.was_secret_at))
-    is_legacy = stored.get("format") == 1 and secrecy.hides() and not secrecy.is_declared
-    if is_legacy and entry == history.entries_of(keyspace, key)[-1] and _is_only_credential(index, keyspace, key):
+    # Format 1 gives the same reason for a secret and for a URL with a password.
+    is_ambiguous = stored.get("format") == 1 and secrecy.hides() and not secrecy.is_declared
+    if is_ambiguous and entry == history.entries_of(keyspace, key)[-1] and _is_only_credential(index, keyspace, key):
         clean["new"] = clean["new"] and clean["new"] | history.CREDENTIAL
     changed: dict[str, Any] = {
         side: state for side in ("old", "new") if (state := clean[side]) and _reason(state) != _reason(record[side])

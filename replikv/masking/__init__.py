@@ -19,6 +19,7 @@ from replikv.masking.search import FRAGMENT_CHARACTERS_MIN, SHORT_CHARACTERS_MAX
 from replikv.process.logs import describe
 
 __all__ = [
+    "DICTS",
     "FRAGMENT_CHARACTERS_MIN",
     "HIDDEN",
     "SHORT_CHARACTERS_MAX",
@@ -52,7 +53,7 @@ _URL_PASSWORD: Final = re.compile(
 
 _COLLECTIONS: Final = (list, tuple, set, frozenset, collections.deque)
 
-_DICTS: Final = (dict, frozendict, types.MappingProxyType, collections.ChainMap, collections.UserDict)
+DICTS: Final = (dict, frozendict, types.MappingProxyType, collections.ChainMap, collections.UserDict)
 """The mappings that are searched for secrets. Another one, such as a store, may run any code when it is iterated."""
 
 type _KeyTest = Callable[[Any, Any], bool] | None
@@ -109,10 +110,10 @@ def holds_secret(value: Any) -> bool:
             if not all(field.shown for field in fields.values()):
                 return True
             pending += [getattr(value, name, None) for name in fields]
-        elif type(value) not in _COLLECTIONS + _DICTS and is_secret(type(value)):
+        elif type(value) not in _COLLECTIONS + DICTS and is_secret(type(value)):
             return True
-        elif isinstance(value, _COLLECTIONS + _DICTS):
-            pending += [*value, *value.values()] if isinstance(value, _DICTS) else value
+        elif isinstance(value, _COLLECTIONS + DICTS):
+            pending += [*value, *value.values()] if isinstance(value, DICTS) else value
     return False
 
 
@@ -143,8 +144,8 @@ def texts_of(value: Any, *, keys: bool = False) -> Iterator[str]:
             yield value
             return
         *_, value = interpretations(value)
-    if isinstance(value, _COLLECTIONS + _DICTS):
-        for item in [*value.values(), *(value if keys else ())] if isinstance(value, _DICTS) else value:
+    if isinstance(value, _COLLECTIONS + DICTS):
+        for item in [*value.values(), *(value if keys else ())] if isinstance(value, DICTS) else value:
             yield from texts_of(item, keys=keys)
     elif isinstance(value, bytes):
         yield repr(value)[2:-1]
@@ -200,7 +201,7 @@ def _add_parts(secrets: Iterable[Any], found: set[str], is_secret_key: _KeyTest)
         elif library_of(type(value)):
             for name, is_shown in _secret_fields(value.__class__):
                 _add_parts([getattr(value, name, None)], found, is_secret_key if is_shown else None)
-        elif isinstance(value, _DICTS):
+        elif isinstance(value, DICTS):
             keys = [key for key, item in [*value.items()] if is_secret_key is None or is_secret_key(key, item)]
             _add_parts([*value.values(), *keys], found, is_secret_key)
         elif isinstance(value, _COLLECTIONS):
