@@ -18,7 +18,7 @@ from replikv.errors import ConfigurationError
 from replikv.process.logs import get_logger
 from replikv.process.variables import parse_boolean
 from replikv.project.directory import LOCAL_NODE_DIR, STATE_DIR, parse_path, state_dir
-from replikv.project.sandbox import current_sandbox
+from replikv.project.sandbox import current_sandbox, read_variable
 from replikv.settings import ZONE_BYTES_MAX, Settings
 from replikv.storage.locations import BackupLocation
 from replikv.transport.base import Transport
@@ -78,7 +78,7 @@ def _expect(text: str) -> int:
 
 def has_data_dir(given: object) -> bool:
     """Return whether a data directory was set, by argument or by environment variable."""
-    return given is not None or bool(os.environ.get(PREFIX + "DATA_DIR", "").strip())
+    return given is not None or bool((read_variable(PREFIX + "DATA_DIR") or "").strip())
 
 
 def can_create(directory: Path) -> bool:
@@ -143,7 +143,7 @@ def arguments_from_env(transport: Transport | None, **given: Any) -> Iterator[di
     jobs_variable()  # report an invalid value now, rather than at startup
     arguments, origins = dict(given), []
     for name, (argument, read) in VARIABLES.items():
-        if arguments[argument] is None and (text := os.environ.get(PREFIX + name, "").strip()):
+        if arguments[argument] is None and (text := (read_variable(PREFIX + name) or "").strip()):
             has_addresses = name in ("MEMBERS", "JOIN", "ADDRESS", "LISTEN")
             try:
                 arguments[argument] = read(text, transport) if has_addresses else read(text)
@@ -223,5 +223,5 @@ def _check_spelling(given: Mapping[str, Any]) -> None:
         if name != variable and name not in known:
             # LEARNER is too close to names that applications use, such as REPLIKV_LEADER.
             for meant in difflib.get_close_matches(name, known.keys() - {"LEARNER"}, n=1, cutoff=0.7):
-                if PREFIX + meant not in os.environ and given.get(known[meant]) is None:
+                if read_variable(PREFIX + meant) is None and given.get(known[meant]) is None:
                     raise ConfigurationError(f"{variable} is not a replikv variable; did you mean {PREFIX}{meant}?")

@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from replikv.project.sandbox import current_sandbox
+from replikv.project.sandbox import current_sandbox, read_variable
 
 __all__ = ["LOCAL_NODE_DIR", "STATE_DIR", "default_data_dir", "find_state_dir", "holds_data", "parse_path", "state_dir"]
 
@@ -75,7 +75,7 @@ def holds_data(path: Path) -> bool:
 
 def default_data_dir() -> Path | None:
     """Return the data directory that CLI commands use by default: REPLIKV_DATA_DIR, or a peer's in ``.replikv``."""
-    if named := os.environ.get("REPLIKV_DATA_DIR"):
+    if named := read_variable("REPLIKV_DATA_DIR"):
         return parse_path(named)
     with suppress(OSError):
         if (state := find_state_dir()) is not None:

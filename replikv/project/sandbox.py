@@ -1,7 +1,10 @@
-"""Keeps a test run away from the project's development cluster.
+"""Keeps a test run away from real clusters and backup locations.
 
 Under pytest, ``python -m unittest`` and ``manage.py test``, a temporary directory replaces the project's ``.replikv``.
 An environment variable describes it, so that the servers and CLI commands that a test starts use the same directory.
+
+The variables that lead to a cluster get placeholders, which replikv reads as unset. That includes those that were not
+inherited, because a ``.env`` file that the application loads later would fill in any that are missing.
 
 pytest imports this module on every run, so it has no heavy imports.
 """
@@ -16,10 +19,17 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from replikv.process.main_thread import MainStack
+from replikv.process.variables import parse_boolean
 
-__all__ = ["Sandbox", "current_sandbox", "open_sandbox"]
+__all__ = ["Sandbox", "current_sandbox", "open_sandbox", "read_variable"]
 
 VARIABLE: Final = "REPLIKV_TEST_SANDBOX"
+
+KEEP_VARIABLE: Final = "REPLIKV_TEST_KEEP_ENV"
+"""If this is true, a test run keeps the variables that it inherits."""
+
+_BLANKED: Final = ("MEMBERS", "JOIN", "ADDRESS", "LISTEN", "EXPECT", "LEARNER", "EPHEMERAL", "BACKUP")
+"""The variables that lead to other hosts or to a backup location, and those that are invalid without the former."""
 
 _opened: Final[list[str]] = []
 """The sandboxes that this process has opened, in case a test clears the environment."""
@@ -56,6 +66,18 @@ def current_sandbox() -> Sandbox | None:
     return Sandbox(Path(directory), [*map(Path, roots)], [*map(Path, temporary)])
 
 
+def read_variable(name: str) -> str | None:
+    """Return the value of an environment variable, or None if it is not set or holds a test run's placeholder."""
+    value, sandbox = os.environ.get(name), os.environ.get(VARIABLE)
+    return None if sandbox and value == _placeholders(json.loads(sandbox)[0]).get(name) else value
+
+
+def _placeholders(directory: str) -> dict[str, str]:
+    """Return the placeholders. An application that reads REPLIKV_DATA_DIR itself gets the sandbox's default."""
+    data_dir = os.path.join(directory, ".replikv", "local")
+    return {f"REPLIKV_{name}": "" for name in _BLANKED} | {"REPLIKV_DATA_DIR": data_dir}
+
+
 def _roots_of_test_runner() -> list[Path]:
     """Return the project's directories if this process is ``python -m unittest`` or Django's ``manage.py test``.
 
@@ -83,7 +105,7 @@ def _is_django_cli() -> bool:
 
 
 def open_sandbox(roots: Iterable[Path], temporary: Iterable[Path] = ()) -> Callable[[], None]:
-    """Open a new sandbox for this process and its children, and return a function that restores the previous one.
+    """Open a new sandbox for this process and its children, and return a function that restores the environment.
 
     The directory is removed at process exit, after any cluster that is still running has shut down.
     """
@@ -100,20 +122,25 @@ def open_sandbox(roots: Iterable[Path], temporary: Iterable[Path] = ()) -> Calla
         if os.getpid() == pid:
             shutil.rmtree(directory, ignore_errors=True)
 
-    os.environ[VARIABLE] = json.dumps(
+    description = json.dumps(
         [
             directory,
             [os.path.realpath(root) for root in roots],
             [os.path.realpath(one) for one in (Path(tempfile.gettempdir()), *temporary)],
         ]
     )
-
-    _opened.append(os.environ[VARIABLE])
+    variables = _placeholders(directory)
+    if parse_boolean(os.environ.get(KEEP_VARIABLE, "").strip()):  # only an outer sandbox's placeholders are replaced
+        variables = {name: value for name, value in variables.items() if os.environ.get(name) != read_variable(name)}
+    variables[VARIABLE] = description
+    inherited = {name: os.environ[name] for name in variables if name in os.environ}
+    os.environ.update(variables)
+    _opened.append(description)
 
     def close() -> None:
         _opened.pop()
-        os.environ.pop(VARIABLE, None)
-        if previous is not None:
-            os.environ[VARIABLE] = previous
+        for name in variables:
+            os.environ.pop(name, None)
+        os.environ.update(inherited)
 
     return close
