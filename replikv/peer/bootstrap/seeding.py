@@ -280,12 +280,12 @@ async def _copy(replica: Replica) -> Replica:
 
 
 async def _revoke_leases(state: Replica) -> None:
-    """Delete all leases and their keys.
+    """Delete all leases and their keys, except for keys with a TTL, which have no holder and expire as planned.
 
     This is safe because holders have stopped relying on their leases by now (see ``LeaseHolders.reliance_max_s``).
     """
     leases, keyspace = state.map.leases, state.keyspace
-    for lease in list(leases.table):
+    for lease in [each for each in leases.table if each not in leases.key_leases]:
         leases.end(lease)
         while keys := keyspace.attachments.keys(lease, CHANGES_PER_STEP):
             keyspace.commit([(key, None, lease) for key in keys])

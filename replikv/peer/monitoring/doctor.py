@@ -69,7 +69,7 @@ RECENT_S: Final = 600.0
 
 RECOVERY_NOTICE: Final = (
     "a majority of the voters was permanently lost, and the cluster resumed from the newest surviving replica: recent"
-    " writes may be lost, and all leases and locks were revoked"
+    " writes may be lost, and all leases and locks were revoked, but keys with a TTL were kept"
 )
 
 

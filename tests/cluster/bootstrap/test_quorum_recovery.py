@@ -1,12 +1,14 @@
 """An ephemeral cluster recovers once a majority of its voters is gone for good, and at no other time."""
 
+import contextlib
+
 import pytest
 import trio
 from structlog.testing import capture_logs
 from support.pods import NOTICED_S, RECOVERY_S, deployment, logged
 from support.polling import until
 
-from replikv import CompactedError, LeaseExpiredError, Settings, StateMachine, UnavailableError
+from replikv import ClusterClosedError, CompactedError, LeaseExpiredError, Settings, StateMachine, UnavailableError
 from replikv.offline.restore import check_backup
 
 
@@ -18,9 +20,16 @@ async def assert_stays_leaderless(pods, *findings):
     assert [] == [finding for finding in findings if finding not in said], said
 
 
+async def hold_until_closed(lock, task_status):
+    with contextlib.suppress(ClusterClosedError, LeaseExpiredError):
+        async with lock:
+            task_status.started()
+            await trio.sleep_forever()
+
+
 @pytest.mark.slow
 async def test_the_survivor_of_three_pods_recovers_within_a_minute(autojump_clock, tmp_path):
-    """The test uses the default timeouts. Fencing tokens keep increasing, leases are revoked, watches raise
+    """The test uses the default timeouts. Fencing tokens keep increasing, locks are freed, watches raise
     CompactedError, and every process reports the recovery.
     """
     with capture_logs() as logs:
@@ -44,7 +53,7 @@ async def test_the_survivor_of_three_pods_recovers_within_a_minute(autojump_cloc
                     await anext(aiter(changes))
             async with pods["d"].lock("x") as held:
                 assert held.token > lost.token
-            assert "session" not in store
+            assert "session" in store
             assert all("recent writes may be lost" in worker.doctor()[0] for worker in pods.all)
             assert "cde" == pods.voters()
     assert 1 == len(logged(logs, "recovering the quorum"))
@@ -55,7 +64,7 @@ async def test_a_callback_learns_of_the_keys_that_a_recovery_deletes(autojump_cl
     async with deployment(tmp_path) as pods:
         await pods.begin()
         store, changes = pods["c"].store, []
-        await store.put("session", 1, ttl_s=3600)
+        await store.put("session", 1, lease=await store.grant_lease(3600))
         store.subscribe(changes.append)
         await pods.kill("ab")
         pods.start("de")
@@ -63,6 +72,26 @@ async def test_a_callback_learns_of_the_keys_that_a_recovery_deletes(autojump_cl
         assert [("expire", "session", 1)] == [
             (one.kind, one.key, one.previous) for one in changes if one.key != "checks"
         ]
+
+
+async def test_a_recovery_keeps_keys_with_a_ttl_until_they_expire_and_frees_locks(autojump_clock, tmp_path):
+    async with deployment(tmp_path) as pods:
+        await pods.begin()
+        store = pods["c"].store
+        await store.put("revoked token", 1, ttl_s=24 * 3600)
+        await store.put("session", 1, ttl_s=5)
+        async with trio.open_nursery() as nursery:
+            await nursery.start(hold_until_closed, pods["a"].lock("x", ttl_s=3600))
+            await trio.sleep(0.1)
+            await pods.kill("ab")
+        pods.start("de")
+        await pods.check()
+        assert "session" in store
+        with trio.fail_after(1):
+            async with pods["d"].lock("x"):
+                pass
+        await until(lambda: "session" not in store, 6)
+        assert "revoked token" in pods["d"].store
 
 
 @pytest.mark.slow
