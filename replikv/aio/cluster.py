@@ -5,7 +5,7 @@
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import Any, Self
+from typing import Any, Literal, Self
 
 import replikv
 from replikv import Backup, Compare, Metrics, Outcome, Settings, StateMachine, Status, Transport
@@ -158,7 +158,7 @@ class Cluster(ClusterBase):
         learner: bool = False,
         data_dir: str | os.PathLike[str] | None = None,
         ephemeral: bool | None = None,
-        backup: str | os.PathLike[str] | None = None,
+        backup: str | os.PathLike[str] | Literal[False] | None = None,
         workers: bool = True,
         transport: Transport | None = None,
         machine: StateMachine | None = None,
@@ -179,6 +179,10 @@ class Cluster(ClusterBase):
         working directory; pytest, ``python -m unittest`` and ``manage.py test`` use a temporary one instead. A
         single-host cluster generates a secret that only the current user can read, and keeps its data if the hostname
         changes. For the variables, see docs/clustering.md.
+
+        Outside a test run, the cluster refuses to start if a missing or blank variable would probably lose its data or
+        split it. ``REPLIKV_SINGLE_HOST=true`` confirms that there is only one host or pod. ``backup=False``, or
+        ``REPLIKV_WITHOUT_BACKUP=true``, confirms that ephemeral members may lose all their data with the last pod.
 
         ``lazy`` concerns clusters that start on first use: those of the threads API, and those in an isolated test.
         With ``lazy=True``, obtaining the store or a lock does not start such a cluster.

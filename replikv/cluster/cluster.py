@@ -7,12 +7,19 @@ import socket
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Literal, Self
 
 from replikv.cluster.base import ClusterBase
 from replikv.cluster.callbacks import CallbackFunction, Invoker, invoke_in_task
 from replikv.cluster.config import ClusterConfig, check_address, check_node_id
-from replikv.cluster.environment import arguments_from_env, can_create, has_data_dir, is_sandboxed
+from replikv.cluster.environment import (
+    arguments_from_env,
+    blank_variables,
+    boolean_variable,
+    can_create,
+    has_data_dir,
+    is_sandboxed,
+)
 from replikv.cluster.instances import created, created_from_env
 from replikv.cluster.lifecycle import Lifecycle
 from replikv.cluster.machine_calls import propose_command, query_machine
@@ -190,7 +197,7 @@ class Cluster(ClusterBase):
         learner: bool = False,
         data_dir: str | os.PathLike[str] | None = None,
         ephemeral: bool | None = None,
-        backup: str | os.PathLike[str] | None = None,
+        backup: str | os.PathLike[str] | Literal[False] | None = None,
         workers: bool = True,
         transport: Transport | None = None,
         machine: StateMachine | None = None,
@@ -211,6 +218,10 @@ class Cluster(ClusterBase):
         new one in the working directory; pytest, ``python -m unittest`` and ``manage.py test`` use a temporary one
         instead. A single-host cluster generates a secret that only the current user can read, and keeps its data if the
         hostname changes. For the variables, see docs/clustering.md.
+
+        Outside a test run, the cluster refuses to start if a missing or blank variable would probably lose its data or
+        split it. ``REPLIKV_SINGLE_HOST=true`` confirms that there is only one host or pod. ``backup=False``, or
+        ``REPLIKV_WITHOUT_BACKUP=true``, confirms that ephemeral members may lose all their data with the last pod.
 
         ``lazy`` concerns clusters that start on first use: those of the threads API, and those in an isolated test.
         With ``lazy=True``, obtaining the store or a lock does not start such a cluster.
@@ -234,6 +245,8 @@ class Cluster(ClusterBase):
             backup=backup,
             settings=settings,
         ) as arguments:
+            if backup is False:
+                arguments["backup"] = None
             local = not arguments["address"] and not arguments["members"]
             if has_default_name := local and not workers and arguments["node_id"] is None:
                 arguments["node_id"] = socket.gethostname()
@@ -251,6 +264,9 @@ class Cluster(ClusterBase):
                 single_host=local and workers,
                 has_default_name=has_default_name,
                 has_default_dir=not has_data_dir(data_dir) and not is_sandboxed(runner.data_dir),
+                blank_variables=blank_variables(members=members, join=join, address=address, data_dir=data_dir),
+                allows_single_host=bool(boolean_variable("SINGLE_HOST")),
+                allows_no_backup=boolean_variable("WITHOUT_BACKUP") or backup is False,
             )
         )
         created_from_env(cluster)

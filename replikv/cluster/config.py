@@ -56,6 +56,12 @@ class ClusterConfig:
     """Whether ``node_id`` is merely the hostname of a peer without an address, so the name on disk overrides it."""
     has_default_dir: bool = False
     """Whether ``data_dir`` is the project's ``.replikv``, because neither the user nor a test run chose a directory."""
+    blank_variables: tuple[str, ...] = ()
+    """The variables for addresses and the data directory that were set but blank."""
+    allows_single_host: bool = False
+    """Whether REPLIKV_SINGLE_HOST confirms that there is only one host."""
+    allows_no_backup: bool = False
+    """Whether ``backup=False`` or REPLIKV_WITHOUT_BACKUP accepts that the data is lost with the last pod."""
 
     def __post_init__(self) -> None:
         self._check_types(self.ephemeral, self.settings, self.members, self.data_dir, self.machine)

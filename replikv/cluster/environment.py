@@ -17,17 +17,50 @@ from replikv.cluster.config import check_node_id, host_and_port
 from replikv.errors import ConfigurationError
 from replikv.process.logs import get_logger
 from replikv.process.variables import parse_boolean
-from replikv.project.directory import LOCAL_NODE_DIR, STATE_DIR, parse_path, state_dir
+from replikv.project.directory import LOCAL_NODE_DIR, STATE_DIR, holds_data, parse_path, state_dir
 from replikv.project.sandbox import current_sandbox, read_variable
 from replikv.settings import ZONE_BYTES_MAX, Settings
 from replikv.storage.locations import BackupLocation
 from replikv.transport.base import Transport
 
-__all__ = ["arguments_from_env", "can_create", "has_data_dir", "is_sandboxed", "jobs_variable", "with_zone_from_env"]
+__all__ = [
+    "arguments_from_env",
+    "blank_variables",
+    "boolean_variable",
+    "can_create",
+    "has_data_dir",
+    "is_sandboxed",
+    "jobs_variable",
+    "variable",
+    "with_zone_from_env",
+]
 
 PREFIX: Final = "REPLIKV_"
 
 current_sandbox()  # under unittest, open it now, so that it also covers the processes that tests start
+
+
+def variable(name: str) -> str:
+    """Return the text of the variable with this name after ``REPLIKV_``, or an empty string if it is unset or blank."""
+    return (read_variable(PREFIX + name) or "").strip()
+
+
+def boolean_variable(name: str) -> bool | None:
+    """Like :func:`variable`, but return true, false or None. Raises ConfigurationError."""
+    try:
+        return _boolean(text) if (text := variable(name)) else None
+    except ConfigurationError as exc:
+        raise ConfigurationError(f"{PREFIX}{name}: {exc}") from None
+
+
+def blank_variables(**given: object) -> tuple[str, ...]:
+    """Return the variables for these arguments that are set but list nothing, unless the argument overrides them."""
+    return tuple(
+        PREFIX + name
+        for name, (argument, _) in VARIABLES.items()
+        if argument in given and given[argument] is None
+        if (text := read_variable(PREFIX + name)) is not None and not text.replace(",", " ").strip()
+    )
 
 
 def _node_id(text: str) -> str:
@@ -78,7 +111,7 @@ def _expect(text: str) -> int:
 
 def has_data_dir(given: object) -> bool:
     """Return whether a data directory was set, by argument or by environment variable."""
-    return given is not None or bool((read_variable(PREFIX + "DATA_DIR") or "").strip())
+    return given is not None or bool(variable("DATA_DIR"))
 
 
 def can_create(directory: Path) -> bool:
@@ -99,6 +132,15 @@ def _directory(text: str) -> Path:
     return path
 
 
+def _backup(text: str) -> BackupLocation:
+    if text.lower() in ("false", "0", "no", "none", "off") and not holds_data(Path(text)):
+        raise ConfigurationError(
+            f"{text!r} would be the name of a directory; to run without backups, unset this variable and set"
+            f" {PREFIX}WITHOUT_BACKUP=true"
+        )
+    return BackupLocation(text)
+
+
 VARIABLES: Final[Mapping[str, tuple[str, Callable[..., object]]]] = {
     "NODE": ("node_id", _node_id),
     "MEMBERS": ("members", _members),
@@ -109,11 +151,12 @@ VARIABLES: Final[Mapping[str, tuple[str, Callable[..., object]]]] = {
     "LISTEN": ("listen", partial(_address, listening=True)),
     "DATA_DIR": ("data_dir", _directory),
     "EPHEMERAL": ("ephemeral", _boolean),
-    "BACKUP": ("backup", BackupLocation),
+    "BACKUP": ("backup", _backup),
 }
 """Maps each environment variable (without the ``REPLIKV_`` prefix) to the Cluster argument that it sets and the
 function that parses it. REPLIKV_SECRET, REPLIKV_NO_AUTH, REPLIKV_JOBS and the TLS variables are not listed, because
-they apply to every Cluster. Nor is REPLIKV_ZONE, which sets a field of ``settings``."""
+they apply to every Cluster. Nor is REPLIKV_ZONE, which sets a field of ``settings``, nor are REPLIKV_SINGLE_HOST
+and REPLIKV_WITHOUT_BACKUP, which only permit what ``safeguards.py`` would refuse."""
 
 
 def with_zone_from_env(settings: Settings) -> Settings:
@@ -122,7 +165,7 @@ def with_zone_from_env(settings: Settings) -> Settings:
     The variable often holds the name of a Kubernetes node, which can be longer than a zone. Such a name is truncated
     and ends in a hash, so that different nodes remain different zones.
     """
-    name = os.fsencode(os.environ.get(PREFIX + "ZONE", "").strip())
+    name = os.fsencode(variable("ZONE"))
     if settings.zone or not name:
         return settings
     zone = name.decode(errors="ignore")
@@ -143,7 +186,7 @@ def arguments_from_env(transport: Transport | None, **given: Any) -> Iterator[di
     jobs_variable()  # report an invalid value now, rather than at startup
     arguments, origins = dict(given), []
     for name, (argument, read) in VARIABLES.items():
-        if arguments[argument] is None and (text := (read_variable(PREFIX + name) or "").strip()):
+        if arguments[argument] is None and (text := variable(name)):
             has_addresses = name in ("MEMBERS", "JOIN", "ADDRESS", "LISTEN")
             try:
                 arguments[argument] = read(text, transport) if has_addresses else read(text)
@@ -172,12 +215,7 @@ def is_sandboxed(data_dir: Path | None) -> bool:
 
 def jobs_variable() -> bool | None:
     """Return the value of REPLIKV_JOBS, or None if it is not set. Raises ConfigurationError."""
-    if not (text := os.environ.get(PREFIX + "JOBS", "").strip()):
-        return None
-    try:
-        return _boolean(text)
-    except ConfigurationError as exc:
-        raise ConfigurationError(f"{PREFIX}JOBS: {exc}") from None
+    return boolean_variable("JOBS")
 
 
 def _default_state_dir() -> Path:
@@ -218,10 +256,10 @@ def _check_spelling(given: Mapping[str, Any]) -> None:
     Ignoring the typo could make each host form its own cluster, or run without a secret.
     """
     known = {name: argument for name, (argument, _) in VARIABLES.items()} | {"SECRET": "secret", "JOBS": "", "ZONE": ""}
-    for variable in os.environ:
-        name = variable.removeprefix(PREFIX)
-        if name != variable and name not in known:
+    for found in os.environ:
+        name = found.removeprefix(PREFIX)
+        if name != found and name not in known:
             # LEARNER is too close to names that applications use, such as REPLIKV_LEADER.
             for meant in difflib.get_close_matches(name, known.keys() - {"LEARNER"}, n=1, cutoff=0.7):
                 if read_variable(PREFIX + meant) is None and given.get(known[meant]) is None:
-                    raise ConfigurationError(f"{variable} is not a replikv variable; did you mean {PREFIX}{meant}?")
+                    raise ConfigurationError(f"{found} is not a replikv variable; did you mean {PREFIX}{meant}?")

@@ -20,6 +20,7 @@ from replikv.cluster.guests import guest_config, run_guest
 from replikv.cluster.host_snapshots import HostSnapshots
 from replikv.cluster.machines import MachineErrors, MachineKeeper
 from replikv.cluster.registrations import Registrations
+from replikv.cluster.safeguards import check_start
 from replikv.cluster.startup import Startup
 from replikv.cluster.state_dir import create_for_workers, prepare_state_dir
 from replikv.cluster.states import Mode
@@ -45,6 +46,7 @@ from replikv.process.servers.gunicorn import worker_owner
 from replikv.process.stalls import current_stall_detector
 from replikv.process.threads import run_in_thread
 from replikv.project.directory import STATE_DIR
+from replikv.project.sandbox import current_sandbox
 from replikv.storage.ownership import data_directory
 from replikv.store.link import Link, Run
 from replikv.store.lowlevel.runs import linked_store
@@ -242,6 +244,8 @@ class Runner:
         data_dir = self.data_dir
         if not self.is_host:
             await self.startup.check_protection()
+        if self.config.from_env and current_sandbox() is None:
+            await run_in_thread(check_start, self.config, data_dir)
         if data_dir is not None and not self.is_host:
             if (owner := worker_owner()) is not None:
                 await run_in_thread(create_for_workers, data_dir, owner)

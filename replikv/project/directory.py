@@ -75,7 +75,7 @@ def holds_data(path: Path) -> bool:
 
 def default_data_dir() -> Path | None:
     """Return the data directory that CLI commands use by default: REPLIKV_DATA_DIR, or a peer's in ``.replikv``."""
-    if named := read_variable("REPLIKV_DATA_DIR"):
+    if named := (read_variable("REPLIKV_DATA_DIR") or "").strip():
         return parse_path(named)
     with suppress(OSError):
         if (state := find_state_dir()) is not None:
