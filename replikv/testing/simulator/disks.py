@@ -134,6 +134,10 @@ class SimulatedBackupLocation(BackupLocation):
         """See :meth:`BackupLocation.names`."""
         return self.files.list_directory(self.path)
 
+    def sizes(self) -> dict[str, int]:
+        """See :meth:`BackupLocation.sizes`. Simulated backups are too small for their size to matter."""
+        return dict.fromkeys(self.names(), 0)
+
     def read(self, name: str) -> BackupReader:
         """See :meth:`BackupLocation.read`."""
         return BackupReader(self.path / name, self.files.open(self.path / name))
