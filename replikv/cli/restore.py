@@ -9,7 +9,7 @@ from replikv.cli.escapes import echo, echo_lines
 from replikv.cli.recover import bullet_list, parse_members, start_steps
 from replikv.cluster.config import check_node_id
 from replikv.errors import ConfigurationError
-from replikv.offline.locations import cancel_restore, list_backups, restore_to_location
+from replikv.offline.locations import allow_new_secret, cancel_restore, list_backups, restore_to_location
 from replikv.offline.restore import Restored, check_backup, restore
 from replikv.storage.backups import Backup
 from replikv.storage.system_calls import user_id
@@ -26,6 +26,8 @@ several members, restore the same backup on each of their hosts, with the same -
 If the cluster has a continuous backup location, use --location instead. Without BACKUP, it lists the backups in the
 location. With BACKUP, it makes that backup the newest one, which the peers restore when they start without data.
 Until they do, --cancel undoes that choice.
+
+Only a cluster that has the secret of a location's owner restores from it, unless you pass --allow-new-secret.
 """
 
 
@@ -40,6 +42,11 @@ def add_restore(parser: argparse.ArgumentParser) -> None:
     mode.add_argument("--location", metavar="LOCATION", help="the cluster's backup location, as in REPLIKV_BACKUP")
     parser.add_argument(
         "--cancel", action="store_true", help="with --location, cancel a pending restore, so that backups resume"
+    )
+    parser.add_argument(
+        "--allow-new-secret",
+        action="store_true",
+        help="with --location, let the next cluster restore from it and take it over, whatever its secret",
     )
     parser.add_argument(
         "--data-dir", type=Path, metavar="DIR", help="the new data directory, which must be missing or empty"
@@ -68,6 +75,8 @@ def run_restore(options: argparse.Namespace) -> int:
     """Run the restore and return the exit code. Raise ReplikvError on failure."""
     if options.cancel and (options.location is None or options.backup is not None):
         raise ConfigurationError("--cancel needs --location, and takes no backup")
+    if options.allow_new_secret and (options.location is None or options.cancel):
+        raise ConfigurationError("--allow-new-secret needs --location, and cannot be combined with --cancel")
     if options.location is not None:
         return _run_in_location(options)
     if options.backup is None:
@@ -97,6 +106,11 @@ def _run_in_location(options: argparse.Namespace) -> int:
         cancel_restore(options.location, cluster_name=options.cluster_name)
         echo("The restore is cancelled. The peers keep their current data, and resume backups without a restart.")
         return 0
+    if options.backup is None and options.allow_new_secret:
+        allow_new_secret(options.location, cluster_name=options.cluster_name)
+        echo("The next cluster that bootstraps restores the newest backup and takes the location over.")
+        echo("This permission lasts for a day. To withdraw it, run this command with --cancel instead.")
+        return 0
     if options.backup is None:
         if not (names := list_backups(options.location, cluster_name=options.cluster_name)):
             raise ConfigurationError("there are no backups: check --location and --cluster-name")
@@ -104,8 +118,10 @@ def _run_in_location(options: argparse.Namespace) -> int:
             echo(name)
         return 0
     backup = restore_to_location(options.backup, options.location, cluster_name=options.cluster_name)
+    if options.allow_new_secret:
+        allow_new_secret(options.location, cluster_name=options.cluster_name)
     steps = [
-        "Stop all peers. If they are still running, they keep their current data and no longer back it up.",
+        "Stop all peers. Until then, they keep their current data, and back it up to *.displaced.backup files.",
         "Move their data directories aside (a Deployment loses them anyway), and start the peers again.",
         "To keep the current data and resume backups instead, run this command with --cancel in place of the backup.",
         "To undo this after the restart, restore the previous backup and restart again. Nothing was deleted.",

@@ -41,6 +41,8 @@ class ClusterConfig:
     transport: Transport | None = None
     machine: StateMachine | None = None
     secret: str | bytes | Sequence[str | bytes] | None = dataclasses.field(default=None, repr=False)
+    has_generated_secret: bool = False
+    """Whether the peers authenticate with a secret that this single-host cluster has generated."""
     no_auth: bool | None = None
     tls_variables: TlsVariables | None = dataclasses.field(default_factory=TlsVariables.read, compare=False)
     """The TLS files of the default transport. A process's peers share the object, and thus the last good files."""

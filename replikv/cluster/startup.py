@@ -27,14 +27,16 @@ from replikv.project.directory import LOCAL_NODE_DIR, STATE_DIR
 from replikv.raft.entries import SnapshotMetadata
 from replikv.raft.membership import Membership
 from replikv.storage.base import Identity, Storage, StorageFullError
+from replikv.storage.fingerprints import ClusterSecrets
 from replikv.storage.lease_notes import LeaseNotes
 from replikv.storage.memory import VolatileStorage
 from replikv.storage.meta import read_meta
 from replikv.transport.addresses import parse_address
+from replikv.transport.authentication import SharedSecret
 from replikv.transport.dialing import Dialer
 from replikv.transport.memory import MemoryTransport
 from replikv.transport.protection import refuse_if_exposed
-from replikv.transport.tcp import TcpTransport, needs_loopback
+from replikv.transport.tcp import TcpTransport, needs_loopback, secret_of
 
 __all__ = ["Startup"]
 
@@ -277,6 +279,7 @@ class Startup:
             expect=config.expect or 0,
             ephemeral=config.is_ephemeral,
             backup=config.backup,
+            secrets=self._configured_secrets(),
             directory=self.data_dir,
             host=self._host_peer,
             host_id=config.host_id,
@@ -285,6 +288,15 @@ class Startup:
             empty_warning=self._empty_warning(),
         )
         return Peer(Supervisor(storage, transport, peer_config, machine=config.machine, lease_notes=self._lease_notes))
+
+    def _configured_secrets(self) -> ClusterSecrets:
+        """Return the user's secrets. A generated one changes with every start, so it cannot identify the cluster."""
+        secret, is_optional = secret_of(self._transport or self._tcp)
+        if self._config.has_generated_secret:
+            secret, is_optional = None, False
+            with contextlib.suppress(ConfigurationError):  # this cluster has no other use for the variable
+                secret = SharedSecret.from_environment()
+        return ClusterSecrets(secret.normalized if secret else (), is_optional)
 
     def _empty_warning(self) -> str:
         """Return the warning to log when a cluster starts without any data.

@@ -38,11 +38,12 @@ _MEMBER_DEFAULTS: Final[dict[str, Any]] = {
 
 def for_single_host(config: ClusterConfig, node_id: str, address: str, secret: str) -> ClusterConfig:
     """Fill in the arguments that a single-host cluster omits. A custom transport keeps its own secret."""
-    own_secret = secret if config.secret is None and config.transport is None else config.secret
+    if config.secret is None and config.transport is None:
+        config = replace(config, secret=secret, has_generated_secret=True)
     address = config.address or address
     listen = config.listen or address  # overrides a listen address that an earlier configuration has stored
     node_id = config.node_id or node_id
-    return replace(config, node_id=node_id, address=address, listen=listen, secret=own_secret, no_auth=None)
+    return replace(config, node_id=node_id, address=address, listen=listen, no_auth=None)
 
 
 def for_host(config: ClusterConfig, data_dir: Path | None) -> ClusterConfig:

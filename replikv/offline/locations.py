@@ -7,6 +7,9 @@ until a majority of the initial members, or every voter, has received it. If tha
 A cluster restores a backup that was written under a different ``Settings.cluster_name`` only if the location has none
 under its own name, as after a rename. It reports that in ``doctor()``.
 
+If the newest backup's writer required a configured secret, only a cluster that has that secret restores it, unless
+:func:`allow_new_secret` was called. A custom transport's secret counts only if it is a ``TcpTransport``.
+
 The cluster warns that writes may be missing unless the backup is marked as final, which happens in a graceful shutdown.
 If voters restart without the peer that wrote that backup noticing, and are lost before they write a backup of their
 own, the mark remains. Their writes are then missing without a warning.
@@ -17,21 +20,26 @@ location has no record of earlier clusters, it continues from the Unix time in m
 All functions are blocking and need no event loop.
 """
 
+import contextlib
 import dataclasses
 import os
 import uuid
+from datetime import UTC, datetime
 
-from replikv.errors import ConfigurationError
+from replikv.errors import ConfigurationError, CorruptionError
 from replikv.offline.restore import read_backup, read_state
 from replikv.storage.backups import Backup, BackupWriter
-from replikv.storage.generations import CHOSEN_PREFIX, Generation, Listing, hash_name, labels_in, newest_backup
+from replikv.storage.fingerprints import Fingerprints
+from replikv.storage.generations import CHOSEN_PREFIX, Generation, Listing, Permit, hash_name, labels_in, newest_backup
 from replikv.storage.locations import BackupLocation
 
-__all__ = ["cancel_restore", "list_backups", "restore_to_location"]
+__all__ = ["allow_new_secret", "cancel_restore", "list_backups", "restore_to_location"]
 
 
 def list_backups(location: str | os.PathLike[str], *, cluster_name: str | None = None) -> list[str]:
-    """Return the file names of the backups in a location, oldest first. Each name ends with its time in UTC.
+    """Return the file names of the backups in a location, oldest first. Each name has its time in UTC.
+
+    Names that end with ``.displaced.backup`` are from a cluster that no longer owned the location.
 
     See :func:`restore_to_location` for the arguments.
     """
@@ -44,8 +52,10 @@ def restore_to_location(
     """Make a backup the newest one in a location, so that the next cluster to bootstrap starts from it.
 
     This verifies the backup and writes a copy whose revisions continue above all those used so far. Nothing is deleted.
-    A cluster that is still running keeps its data but can no longer write to the location. Stop all of its peers, move
-    their data directories aside and start them again, or call :func:`cancel_restore`.
+    A cluster that is still running keeps its data but no longer owns the location. Stop all of its peers, move their
+    data directories aside and start them again, or call :func:`cancel_restore`.
+
+    The new cluster needs the secret of the location's current owner, whichever secret the chosen backup's writer had.
 
     Args:
         backup: a name from :func:`list_backups`, or the path of a backup file.
@@ -69,10 +79,11 @@ def restore_to_location(
     listing = _list(target, cluster_name, origin)  # the cluster may have moved on while the backup was being read
     state.advance(listing.next_position(state.position) - state.position)
     written = Generation.now(listing.next_epoch, origin, state.position)
+    fingerprints = _fingerprints_of_owner(target, listing)
     if listing.name_hash:
         target.touch(listing.label(written.epoch, written.position).name)
     metadata = dataclasses.replace(metadata, revision=state.keyspace.revision)
-    writer = BackupWriter(target.files, target.path / written.name, metadata)
+    writer = BackupWriter(target.files, target.path / written.name, metadata, fingerprints)
     try:
         for chunk in state.snapshot(history=False):
             writer.write([chunk])
@@ -82,10 +93,27 @@ def restore_to_location(
     return metadata
 
 
-def cancel_restore(location: str | os.PathLike[str], *, cluster_name: str | None = None) -> None:
-    """Undo :func:`restore_to_location` before any cluster has started from the chosen backup.
+def allow_new_secret(location: str | os.PathLike[str], *, cluster_name: str | None = None) -> None:
+    """Let the next cluster that bootstraps restore the newest backup and take the location over, whatever its secret.
 
-    This deletes only the copies that were written for the restore. A running cluster then resumes its backups.
+    A bootstrap that is waiting continues at once. Until one does, the current owner keeps writing its backups. The
+    permission ends when it has been used, after a day, or with :func:`cancel_restore`.
+
+    Raises:
+        ConfigurationError: the location is invalid or has no backup, or ``cluster_name`` is needed.
+        StorageError: the location cannot be accessed.
+    """
+    target = BackupLocation(location)
+    listing = _list(target, cluster_name, "")
+    if (newest := listing.to_restore()) is None:
+        raise ConfigurationError(f"{target.name} has no backup, so any cluster may use it: check the location")
+    target.touch(Permit(listing.next_epoch, newest.origin, datetime.now(UTC)).name)
+
+
+def cancel_restore(location: str | os.PathLike[str], *, cluster_name: str | None = None) -> None:
+    """Undo :func:`restore_to_location` and :func:`allow_new_secret` before any cluster has started from the backup.
+
+    This deletes only the files that were written for the restore. A running cluster then resumes its backups.
 
     Raises:
         ConfigurationError: no restore is pending, the location has no other backup, or ``cluster_name`` is needed.
@@ -93,7 +121,15 @@ def cancel_restore(location: str | os.PathLike[str], *, cluster_name: str | None
     """
     target = BackupLocation(location)
     listing = _list(target, cluster_name, "")
-    if not (pending := listing.pending):
+    pending = listing.pending
+    # Removing the copies makes the backup before them the newest again, so its permits have to go too.
+    restorable = [listing.to_restore(), *pending, newest_backup(listing.own[: -len(pending) or None])]
+    permits = {permit.name for backup in filter(None, restorable) for permit in listing.permits(backup)}
+    for name in sorted(permits):
+        target.remove(name)
+    if not pending:
+        if permits:
+            return
         raise ConfigurationError(
             f"no restore is pending in {target.name}; if the peers have already started from the chosen backup, go"
             " back by restoring the last backup from before that"
@@ -109,7 +145,16 @@ def cancel_restore(location: str | os.PathLike[str], *, cluster_name: str | None
 
 
 def _backup_names(location: BackupLocation, cluster_name: str | None) -> list[str]:
-    return [each.name for each in _list(location, cluster_name, "").own if each.position]
+    listing = _list(location, cluster_name, "")
+    return [each.name for each in sorted(listing.own + listing.displaced) if each.position]
+
+
+def _fingerprints_of_owner(location: BackupLocation, listing: Listing) -> Fingerprints | None:
+    """Return the fingerprints that a bootstrap would have to match now, going by the newest header that is intact."""
+    for backup in (each for each in reversed(listing.own) if each.position):
+        with contextlib.suppress(CorruptionError):
+            return None if listing.permits(backup) else location.fingerprints(backup.name)
+    return None
 
 
 def _list(location: BackupLocation, cluster_name: str | None, origin: str) -> Listing:

@@ -7,6 +7,7 @@ from pathlib import Path
 from replikv.peer.membership.readiness import HostPeer
 from replikv.process.holders import HolderWatchdog
 from replikv.settings import Settings
+from replikv.storage.fingerprints import ClusterSecrets
 from replikv.storage.locations import BackupLocation
 
 __all__ = ["Hooks", "Joining", "PeerConfig"]
@@ -57,6 +58,8 @@ class PeerConfig:
     ephemeral: bool = False
     """Whether the peer is lost permanently when its host goes away, as when a pod is deleted."""
     backup: BackupLocation | None = None
+    secrets: ClusterSecrets = field(default_factory=ClusterSecrets)
+    """The secrets that protect the backup location."""
     directory: Path | None = None
     """The data directory, or None for an in-memory peer."""
     host: HostPeer | None = None

@@ -24,6 +24,7 @@ from typing import Any, Final, Self
 from replikv.errors import ConfigurationError, StorageError
 from replikv.storage.chunkfile import ChunkFileReader, ChunkFileWriter, ChunkFormat
 from replikv.storage.filesystem import TEMPORARY_SUFFIX, File, FileSystem, OsFile
+from replikv.storage.fingerprints import Fingerprints
 from replikv.storage.system_calls import BINARY
 
 __all__ = ["Backup", "BackupReader", "BackupWriter"]
@@ -57,7 +58,7 @@ class Backup:
     def encode(self) -> bytes:
         """Encode the metadata as canonical JSON."""
         fields = dataclasses.asdict(self) | {"created": self.created.astimezone(UTC).isoformat()}
-        return json.dumps(fields, sort_keys=True, separators=(",", ":"), ensure_ascii=False).encode()
+        return _canonical(fields)
 
     @classmethod
     def decode(cls, data: bytes) -> Backup:
@@ -71,13 +72,21 @@ class Backup:
 class BackupWriter:
     """Writes a backup file. Every method blocks and may raise StorageError."""
 
-    def __init__(self, filesystem: FileSystem, path: str | os.PathLike[str], backup: Backup) -> None:
+    def __init__(
+        self,
+        filesystem: FileSystem,
+        path: str | os.PathLike[str],
+        backup: Backup,
+        fingerprints: Fingerprints | None = None,
+    ) -> None:
         self._filesystem = filesystem
         self._path = Path(path).absolute()
         if self._path.is_dir():
             raise ConfigurationError(f"{self._path} is a directory; specify a file name for the backup")
         temporary = self._path.with_name(f"{self._path.name}.{uuid.uuid4().hex[:8]}{TEMPORARY_SUFFIX}")
         body = backup.encode()
+        if fingerprints is not None:
+            body = _canonical(json.loads(body) | {"fingerprints": fingerprints.to_json()})
         self._digest = _Digest()
         self._digest.add(body)
         self._file = ChunkFileWriter(
@@ -125,6 +134,9 @@ class BackupReader:
         self._file = ChunkFileReader(file, self.path, _FORMAT)
         try:
             self.backup = Backup.decode(self._file.body)
+            recorded = json.loads(self._file.body).get("fingerprints")
+            self.fingerprints = None if recorded is None else Fingerprints.from_json(recorded)
+            """The secrets of which a cluster needs one to restore this backup from a location, or None."""
         except (ValueError, KeyError, TypeError, AttributeError) as exc:
             self._file.close()
             raise self._file.corruption_error(0, f"its metadata is invalid: {exc}") from exc
@@ -153,6 +165,10 @@ class BackupReader:
             yield chunk
         if digest.value() != self._file.extra:
             raise self._file.trailer_error("the content does not match the digest in the trailer")
+
+
+def _canonical(fields: dict[str, Any]) -> bytes:
+    return json.dumps(fields, sort_keys=True, separators=(",", ":"), ensure_ascii=False).encode()
 
 
 def _open(path: Path) -> File:

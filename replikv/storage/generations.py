@@ -1,12 +1,18 @@
 """The files in a backup location (a directory or URL), and the rules that apply to them.
 
-The file names alone determine which backup is the newest, which cluster owns the location, and which files are
-obsolete. No file is ever overwritten, so peers can write concurrently without a lock.
+The file names alone determine which backup is the newest, and which cluster owns the location. No file is ever
+overwritten, so peers can write concurrently without a lock.
 
 *Ownership.* A cluster that is restored from the location starts the next *epoch* by writing an empty *claim* file.
 Among the clusters with one ``cluster_name``, the one in the latest epoch owns the location, and the others never get it
 back. Clusters with different names ignore each other's files. Each cluster records its name in an empty *label* file.
 Layout 1 has no labels, so a cluster without one counts as having every name.
+
+*Displaced backups.* A cluster that has lost the location, or is paused by a pending restore, gives its backups a suffix
+of their own. They have no effect on ownership, and are restored only if the operator chooses one.
+
+*Secrets.* Only a cluster with one of the secrets in the newest backup's header may restore it (``fingerprints.py``).
+An empty *permit* file lifts that rule for one owner's backups, until a new cluster has written a backup.
 
 *Numbering.* A new epoch starts above every revision that an earlier epoch may have used.
 """
@@ -14,7 +20,7 @@ Layout 1 has no labels, so a cluster without one counts as having every name.
 import hashlib
 import itertools
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple, Self
 
@@ -23,6 +29,7 @@ __all__ = [
     "Generation",
     "Label",
     "Listing",
+    "Permit",
     "generations_in",
     "hash_name",
     "labels_in",
@@ -31,6 +38,15 @@ __all__ = [
 
 HOURS_KEPT: Final = 25
 """The number of hourly backups to keep: one for the current hour, and one for each of the 24 hours before it."""
+
+RECENT_HISTORY: Final = ((5, 120), (60, 3600))
+"""Pairs of an interval and an age, in seconds. Up to that age, the last backup of each interval is kept."""
+
+DISPLACED_KEPT_FOR: Final = timedelta(days=1)
+"""How long the owner leaves displaced backups alone. After that, it keeps only each cluster's last one."""
+
+PERMIT_VALID_FOR: Final = timedelta(days=1)
+"""Long enough for a deployment, without leaving a location open forever if the permit is never used."""
 
 POSITIONS_PER_EPOCH: Final = 10_000_000_000
 """How far a cluster may get beyond its newest file. This leaves room for several quorum recoveries, each of which skips
@@ -47,7 +63,8 @@ CHOSEN_PREFIX: Final = "0" * 16
 
 _TIME: Final = "%Y%m%dT%H%M%SZ"
 _PREFIX: Final = r"([0-9]{6,})-([0-9a-f]{32})-([0-9]{20})-"
-_NAME: Final = re.compile(_PREFIX + r"([0-9]{8}T[0-9]{6}Z)\.(backup|claim)")
+_NAME: Final = re.compile(_PREFIX + r"([0-9]{8}T[0-9]{6}Z)\.(backup|claim|displaced\.backup)")
+_PERMIT: Final = re.compile(r"([0-9]{6,})-([0-9a-f]{32})-([0-9]{8}T[0-9]{6}Z)\.permit")
 _LABEL: Final = re.compile(_PREFIX + r"([0-9a-f]{16})\.(label|stopped)")
 _UNFINISHED: Final = re.compile(r"(.+)\.[0-9a-f]{8}\.tmp")
 
@@ -63,6 +80,7 @@ class Generation(NamedTuple):
     position: int
     """The number of commands that the replica had applied at the time of the backup, or 0 for a claim file."""
     created: datetime
+    is_displaced: bool = False
 
     @classmethod
     def now(cls, epoch: int, origin: str, position: int = 0) -> Self:
@@ -72,7 +90,7 @@ class Generation(NamedTuple):
     @property
     def name(self) -> str:
         """The file name. Sorting by file name gives the same order as sorting the :class:`Generation` tuples."""
-        kind = "backup" if self.position else "claim"
+        kind = "claim" if not self.position else "displaced.backup" if self.is_displaced else "backup"
         return f"{self.epoch:06}-{self.origin}-{self.position:020}-{self.created:{_TIME}}.{kind}"
 
 
@@ -92,20 +110,43 @@ class Label(NamedTuple):
         return f"{self.epoch:06}-{self.origin}-{self.position:020}-{self.name_hash}.{self.kind}"
 
 
-def _parse(name: str) -> Generation | None:
-    if (match := _NAME.fullmatch(name)) is None:
-        return None
+class Permit(NamedTuple):
+    """The parsed name of a permit file, which lets a cluster with any secret restore the backups of one origin."""
+
+    epoch: int
+    """The epoch that the next cluster was going to start when the permit was written."""
+    origin: str
+    created: datetime
+
+    @property
+    def name(self) -> str:
+        """The file name."""
+        return f"{self.epoch:06}-{self.origin}-{self.created:{_TIME}}.permit"
+
+
+def _parse_time(text: str) -> datetime | None:
     try:
-        created = datetime.strptime(match[4], _TIME).replace(tzinfo=UTC)
+        return datetime.strptime(text, _TIME).replace(tzinfo=UTC)
     except ValueError:
         return None
-    generation = Generation(int(match[1]), match[2], int(match[3]), created)
+
+
+def _parse(name: str) -> Generation | None:
+    if (match := _NAME.fullmatch(name)) is None or (created := _parse_time(match[4])) is None:
+        return None
+    generation = Generation(int(match[1]), match[2], int(match[3]), created, match[5] == "displaced.backup")
     return generation if generation.name == name else None
 
 
-def generations_in(names: Iterable[str]) -> list[Generation]:
-    """Parse the names of backup and claim files, and return the results oldest first. Other names are ignored."""
-    return sorted(filter(None, map(_parse, names)))
+def _parse_permit(name: str) -> Permit | None:
+    if (match := _PERMIT.fullmatch(name)) is None or (created := _parse_time(match[3])) is None:
+        return None
+    return Permit(int(match[1]), match[2], created)
+
+
+def generations_in(names: Iterable[str], *, displaced: bool = False) -> list[Generation]:
+    """Parse the names of backups and claims, or else of displaced backups, and return the results oldest first."""
+    return sorted(each for each in map(_parse, names) if each and each.is_displaced == displaced)
 
 
 def labels_in(names: Iterable[str]) -> list[Label]:
@@ -125,18 +166,27 @@ def newest_backup(generations: Iterable[Generation]) -> Generation | None:
 
 
 class Listing:
-    """A location's files, as seen by the cluster that has this name and origin (the cluster's unique id)."""
+    """A location's files, as seen by the cluster that has this name and origin (the cluster's unique id).
 
-    def __init__(self, names: Sequence[str], name_hash: str, origin: str) -> None:
+    If ``names`` is a mapping, its values are the sizes of the files in bytes.
+    """
+
+    def __init__(self, names: Sequence[str] | Mapping[str, int], name_hash: str, origin: str) -> None:
         self._names = names
+        self._sizes = names if isinstance(names, Mapping) else {}
         self._origin = origin
         self.name_hash = name_hash
-        self._generations, self._labels = generations_in(names), labels_in(names)
+        parsed, self._labels = sorted(filter(None, map(_parse, names))), labels_in(names)
+        self._generations = [each for each in parsed if not each.is_displaced]
+        self._displaced = [each for each in parsed if each.is_displaced]
         labels = [each for each in self._labels if each.name_hash == name_hash]
         others = {each.origin for each in self._labels} - {origin, *(each.origin for each in labels)}
         self.own = [each for each in self._generations if each.origin not in others]
         """The backups and claims of the clusters with this name, oldest first."""
         self._foreign = [each for each in self._generations if each.origin in others]
+        self.displaced = [each for each in self._displaced if each.origin not in others]
+        """The displaced backups of the clusters with this name, oldest first."""
+        self._permits = list(filter(None, map(_parse_permit, names)))
         self.has_label = any(each.origin == origin and each.kind == "label" for each in labels)
         """Whether this cluster has recorded its name."""
         self.stopped = [each.name for each in labels if each.kind == "stopped"]
@@ -160,6 +210,11 @@ class Listing:
         Another name's backup is used only if this name has none, as after a rename or in a copy of the location.
         """
         return newest_backup(self.own) or newest_backup(self._foreign)
+
+    def permits(self, backup: Generation) -> list[Permit]:
+        """Return the permits that let a cluster with any secret restore this backup now."""
+        since = datetime.now(UTC) - PERMIT_VALID_FOR
+        return [each for each in self._permits if each.origin == backup.origin and each.created > since]
 
     @property
     def pending(self) -> list[Generation]:
@@ -188,7 +243,8 @@ class Listing:
         backup is. Without labels, the location may have been emptied by hand, and only the clock gives a bound.
         """
         epoch = self.next_epoch
-        known = [each[:3] for each in self._generations if each.position] + [each[:3] for each in self._labels]
+        backups = [each for each in self._generations + self._displaced if each.position]
+        known = [each[:3] for each in backups] + [each[:3] for each in self._labels]
         bounds = [position + (epoch - since) * POSITIONS_PER_EPOCH for since, _, position in known]
         by_clock = 0 if self._labels else int(datetime.now(UTC).timestamp() * POSITIONS_PER_S)
         return max(restored + POSITIONS_PER_EPOCH, by_clock, *bounds)
@@ -201,29 +257,31 @@ class Listing:
             return self.own[-1].epoch
         return None if newest_backup(self.own) else 1 + max((each.epoch for each in self._generations), default=0)
 
-    def obsolete(self, written: Generation, kept: int) -> list[str]:
-        """Return the files to delete after writing a backup.
+    def former_epoch(self) -> int | None:
+        """Return the last epoch in which this cluster owned the location, or None if there is no trace of one."""
+        files: list[Generation | Label] = [*self.own, *self.displaced, *self._labels]
+        return max((each.epoch for each in files if each.origin == self._origin), default=None)
 
-        One rule covers all the backups with this name, whichever cluster wrote them: group them by file, by cluster, by
-        hour and by day, and keep the newest backup in each of the most recent groups.
+    def obsolete(self, written: Generation, kept: int, history_bytes: int) -> list[str]:
+        """Return the files to delete after writing a backup, in the order in which to delete them.
+
+        The owner thins out all the backups with its name, whichever cluster wrote them. A displaced cluster deletes
+        nothing but its own displaced backups.
         """
-        older = [each for each in self.own if each < written]
-        newest_first = [written, *(each for each in reversed(older) if each.position)]
-        groupings: list[tuple[Callable[[Generation], object], int]] = [
-            (lambda each: each, kept),
-            (lambda each: each.origin, kept),
-            (lambda each: (each.created.date(), each.created.hour), max(kept, HOURS_KEPT)),
-            (lambda each: each.created.date(), kept),
-        ]
-        keep: set[Generation] = set()
-        for group_of, count in groupings:
-            newest: dict[object, Generation] = {}
-            for each in newest_first:
-                newest.setdefault(group_of(each), each)
-            keep.update(list(newest.values())[:count])
-        deleted = [each for each in older if each not in keep]
-        remaining = {self._origin, *(each.origin for each in {*self._generations}.difference(deleted))}
+        if written.is_displaced:
+            older = [each for each in self.displaced if each.origin == self._origin and each < written]
+            return [each.name for each in self._thinned(older, written, kept, history_bytes)]
+        deleted = self._thinned([each for each in self.own if each < written], written, kept, history_bytes)
+        last = _last_of_groups(self.displaced[::-1], lambda each: each.origin, kept)
+        expired = [each for each in self.displaced if each.created < written.created - DISPLACED_KEPT_FOR]
+        deleted += [each for each in expired if each not in last]
+        remaining = {self._origin, *(each.origin for each in {*self._generations, *self._displaced} - {*deleted})}
         labels = [each for each in self._labels if each.origin not in remaining and each.epoch < written.epoch]
+        permits = [
+            each
+            for each in self._permits
+            if each.epoch <= written.epoch or each.created < written.created - PERMIT_VALID_FOR
+        ]
         abandoned = [
             name
             for name in self._names
@@ -231,4 +289,42 @@ class Listing:
             and (begun := _parse(match[1]))
             and begun.created < written.created - ABANDONED_AFTER
         ]
-        return [*(each.name for each in deleted), *(each.name for each in labels), *abandoned]
+        files: list[Permit | Generation | Label] = [*permits, *deleted, *labels]
+        return [*(each.name for each in files), *abandoned]
+
+    def _thinned(self, older: list[Generation], written: Generation, kept: int, history_bytes: int) -> list[Generation]:
+        """Return those of the ``older`` files that are no longer needed.
+
+        Group the backups by file, by cluster, by hour and by day, and keep the newest backup in each of the most recent
+        groups. Then add the recent history, newest first, as far as it fits into ``history_bytes``.
+        """
+        newest_first = [written, *(each for each in reversed(older) if each.position)]
+        keep = {
+            *newest_first[:kept],
+            *_last_of_groups(newest_first, lambda each: each.origin, kept),
+            *_last_of_groups(newest_first, _interval_of(3600), max(kept, HOURS_KEPT)),
+            *_last_of_groups(newest_first, _interval_of(86_400), kept),
+        }
+        history: set[Generation] = set()
+        for interval_s, age_s in RECENT_HISTORY:
+            recent = [each for each in newest_first if each.created >= written.created - timedelta(seconds=age_s)]
+            history.update(_last_of_groups(recent, _interval_of(interval_s), age_s // interval_s + 1))
+        for each in sorted(history - keep, reverse=True):
+            if (size := self._sizes.get(each.name, 0)) <= history_bytes:
+                history_bytes -= size
+                keep.add(each)
+        return [each for each in older if each not in keep]
+
+
+def _interval_of(length_s: int) -> Callable[[Generation], object]:
+    return lambda backup: backup.created.timestamp() // length_s
+
+
+def _last_of_groups(
+    newest_first: Iterable[Generation], group_of: Callable[[Generation], object], count: int
+) -> list[Generation]:
+    """Return the newest backup in each of the ``count`` most recent groups."""
+    newest: dict[object, Generation] = {}
+    for each in newest_first:
+        newest.setdefault(group_of(each), each)
+    return list(newest.values())[:count]

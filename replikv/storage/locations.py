@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from replikv.errors import ConfigurationError, StorageError
 from replikv.storage.backups import BackupReader
 from replikv.storage.filesystem import FileSystem, OsFileSystem
+from replikv.storage.fingerprints import Fingerprints
 from replikv.storage.ownership import create_directory
 
 if TYPE_CHECKING:
@@ -60,6 +61,18 @@ class BackupLocation:
             reason = "its parent directory does not exist" if isinstance(exc, FileNotFoundError) else exc.strerror
             raise StorageError(f"cannot read the directory {self.path}: {reason}") from exc
 
+    def sizes(self) -> dict[str, int]:
+        """Do the same as :meth:`names`, but also return the size of each file in bytes."""
+        if self._remote is not None:
+            return self._remote.sizes()
+        return {name: self._size(name) for name in self.names()}
+
+    def _size(self, name: str) -> int:
+        try:
+            return (self.path / name).stat().st_size
+        except OSError:  # another peer has just deleted the file
+            return 0
+
     def touch(self, name: str) -> None:
         """Durably create an empty file, and check that it appears in the directory listing."""
         with contextlib.closing(self.files.open(self.path / name, create=True)) as file:
@@ -80,6 +93,11 @@ class BackupLocation:
         """Open a backup for reading."""
         path = self.path / name
         return BackupReader(path, None if self._remote is None else self._remote.open(path))
+
+    def fingerprints(self, name: str) -> Fingerprints | None:
+        """Return the fingerprints in a backup's header, if it has any."""
+        with self.read(name) as reader:
+            return reader.fingerprints
 
 
 def _remote(url: str, name: str) -> RemoteFileSystem:

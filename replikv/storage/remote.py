@@ -121,17 +121,21 @@ class RemoteFileSystem(FileSystem):
             remove(f"{root}/{path.name}")
 
     def list_directory(self, path: Path) -> list[str]:  # noqa: ARG002
-        """Implement :meth:`FileSystem.list_directory`. Object stores have no empty directories."""
+        """Implement :meth:`FileSystem.list_directory`."""
+        return sorted(self.sizes())
+
+    def sizes(self) -> dict[str, int]:
+        """Return the size of each file in bytes, by name. Object stores have no empty directories."""
         with self.connected("list") as (client, root):
             client.invalidate_cache()
             try:
-                return sorted(name.rpartition("/")[2] for name in client.ls(root, detail=False))
+                return {each["name"].rpartition("/")[2]: each.get("size") or 0 for each in client.ls(root, detail=True)}
             except FileNotFoundError as exc:
                 # Some S3 servers create a bucket on the first write, so a misspelled bucket name would be mistaken for
                 # an empty bucket.
                 if _is_missing_bucket(exc):
                     raise
-                return []
+                return {}
 
     def free_bytes(self, path: Path) -> None:
         """Return None, because the free space of a remote location is unknown."""

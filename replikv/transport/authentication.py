@@ -125,6 +125,8 @@ class SharedSecret:
         # A responder with several secrets may have no room for the bare spellings, so the others are recognized too.
         self._secrets = tuple(dict.fromkeys(given + [each + end for end in (b"", b"\n", b"\r\n") for each in bare]))
         self._count = len(given)
+        self.normalized = tuple(short if (short := each.rstrip(b"\r\n")) in bare else each for each in given)
+        """Each secret in the one spelling that all peers agree on."""
 
     @classmethod
     def from_environment(cls) -> SharedSecret | None:

@@ -44,7 +44,7 @@ from replikv.transport.tls import TlsContexts
 from replikv.transport.tls_files import TlsFiles, TlsVariables
 from replikv.transport.wire import PeerConnectionError, RefusedError, RenewalNeededError, UnauthenticatedError
 
-__all__ = ["TcpTransport", "adapt_to_single_host", "needs_loopback", "own_certificate"]
+__all__ = ["TcpTransport", "adapt_to_single_host", "needs_loopback", "own_certificate", "secret_of"]
 
 HANDSHAKES_MAX: Final = 64
 """The maximum number of inbound handshakes in progress. At this limit, a new connection evicts the oldest handshake.
@@ -528,6 +528,11 @@ def adapt_to_single_host(transport: TcpTransport) -> None:
 def needs_loopback(transport: TcpTransport) -> bool:
     """Return whether a transport may listen only on loopback, because it has neither credentials nor ``no_auth``."""
     return transport._secret is None and transport._tls is None and not transport._no_auth
+
+
+def secret_of(transport: object) -> tuple[SharedSecret | None, bool]:
+    """Return a transport's secret, if it has one, and whether it also admits peers without a secret."""
+    return (transport._secret, transport._no_auth) if isinstance(transport, TcpTransport) else (None, False)
 
 
 def own_certificate(transport: object) -> OwnCertificate | None:

@@ -15,6 +15,7 @@ from replikv.process.threads import run_in_thread
 from replikv.storage.backups import Backup, BackupWriter
 from replikv.storage.base import Identity
 from replikv.storage.filesystem import FileSystem, OsFileSystem
+from replikv.storage.fingerprints import Fingerprints
 
 __all__ = ["back_up", "capture_backup"]
 
@@ -26,6 +27,7 @@ async def back_up(
     *,
     history: bool = True,
     filesystem: FileSystem | None = None,
+    fingerprints: Fingerprints | None = None,
     run: Callable[..., Awaitable[Any]] = run_in_thread,
 ) -> Backup:
     """Write the replica's current state to a file, and return the metadata stored in the file's header.
@@ -34,7 +36,7 @@ async def back_up(
     path. Raises StorageError, or ConfigurationError if the path is a directory.
     """
     with capture_backup(replica, identity, history=history) as (backup, chunks):
-        writer = await run(BackupWriter, filesystem or OsFileSystem(private=True), path, backup)
+        writer = await run(BackupWriter, filesystem or OsFileSystem(private=True), path, backup, fingerprints)
         try:
             while batch := await chunks_in_slices(chunks):
                 await run(writer.write, batch)

@@ -6,6 +6,9 @@ voter steps in if the leader fails to write. A replica contains only committed s
 
 The backups omit the history, so each one is about as large as the live map. ``storage/generations.py`` decides which
 cluster may write to a location, and which files are kept. ``machine/urgency.py`` decides which changes can wait.
+
+Each backup has the fingerprints of its writer's secrets in its header. The record of the owner's secrets thus changes
+atomically with the newest backup, and lapses when a release that does not maintain it writes one.
 """
 
 import contextlib
@@ -13,12 +16,12 @@ import itertools
 import math
 import uuid
 from collections.abc import Awaitable, Callable, Iterator
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import ClassVar, Final, NamedTuple
 
 import trio
 
-from replikv.errors import ClusterClosedError, InternalError, StorageError, UnavailableError
+from replikv.errors import ClusterClosedError, CorruptionError, InternalError, StorageError, UnavailableError
 from replikv.machine.custom import MachineSnapshotError
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.opaque import OpaqueMachine
@@ -35,6 +38,7 @@ from replikv.process.threads import run_in_thread
 from replikv.raft.entries import NO_NODE
 from replikv.raft.roles import Role
 from replikv.settings import Settings
+from replikv.storage.fingerprints import ClusterSecrets, Fingerprints
 from replikv.storage.generations import Generation, Listing, generations_in, hash_name, newest_backup
 from replikv.storage.locations import BackupLocation
 
@@ -53,6 +57,13 @@ REASON_CHARACTERS_MAX: Final = 300
 """The maximum length of an error message shared with other members. It is sent in hellos, which must stay small."""
 
 CHUNKS_PER_READ: Final = 64
+
+DELETIONS_AT_SHUTDOWN_MAX: Final = 8
+"""After an idle hour, the whole recent history is obsolete, and deleting it file by file would delay a shutdown."""
+
+
+class _DisplacedError(StorageError):
+    """The replica is backed up, but not as the location's owner, so no new cluster would restore that backup."""
 
 
 class RestoredBackup(NamedTuple):
@@ -74,8 +85,11 @@ class ContinuousBackup:
     finishing: ClassVar[set[ContinuousBackup]] = set()
     """The instances that are writing their final backup. Process exit waits for them."""
 
-    def __init__(self, location: BackupLocation, settings: Settings, runtime: Callable[[], Runtime]) -> None:
+    def __init__(
+        self, location: BackupLocation, settings: Settings, runtime: Callable[[], Runtime], secrets: ClusterSecrets
+    ) -> None:
         self.location = location
+        self._secrets = secrets
         self._settings = settings
         self._runtime = runtime
         # The position of this cluster's newest backup as of the last listing, and its creation time on trio's clock.
@@ -86,7 +100,12 @@ class ContinuousBackup:
         self._deferred_at = math.inf
         self.last_created: datetime | None = None
         """When this cluster's newest backup was written, as of the last listing."""
-        self._has_listed = self._has_warned = False
+        self._has_listed = self._has_warned = self._is_finishing = False
+        # Whether this peer has compared its secrets with those in the newest backup since it became the leader.
+        self._has_compared = False
+        # The last fingerprints that were computed, and the name and fingerprints of the last backup that was seen.
+        self._computed: Fingerprints | None = None
+        self._seen: tuple[str, Fingerprints | None] = "", None
         # The position of the backup that was marked as final until this peer removed the mark, if any.
         self._withdrawn: int | None = None
         # Allow one call at a time, so that threads do not pile up behind a call that hangs.
@@ -98,7 +117,7 @@ class ContinuousBackup:
     @trio.lowlevel.enable_ki_protection
     async def run(self, announcements: Announcements, barrier: Callable[[], Awaitable[None]]) -> None:
         """Keep the location up to date until cancelled. While backups fail, announce the error to all members."""
-        wanted, failing = 0, False
+        wanted, failure = 0, ""
         with contextlib.ExitStack() as announced:
             while True:
                 try:
@@ -108,16 +127,22 @@ class ContinuousBackup:
                     self._log.error("backup failed", reason=str(exc))
                     if isinstance(exc, MachineSnapshotError):
                         self._runtime().driver.snapshots.check_may_continue(exc)
-                    if not failing:
+                    is_displaced = isinstance(exc, _DisplacedError)
+                    # The text of an I/O error may change with every attempt, and is announced only once.
+                    previous, failure = failure, str(exc) if is_displaced else "error"
+                    if failure != previous:
+                        announced.close()
                         announced.enter_context(announcements.announcing(BACKUP_FAILED + _shortened(str(exc))))
-                    failing = True
-                    await trio.sleep(self._interval_s())
-                    wanted = self._position()
+                    if is_displaced:
+                        wanted = await self._wait_due(is_displaced=True)
+                    else:
+                        await trio.sleep(self._interval_s())
+                        wanted = self._position()
                     continue
-                if failing:
+                if failure:
                     self._log.warning("backup works again")
                     announced.close()
-                failing = False
+                failure = ""
                 wanted = await self._wait_due()
 
     @property
@@ -134,6 +159,7 @@ class ContinuousBackup:
         this peer started, so a mark that was there at that time still holds. ``has_resumed`` can veto the mark. It is
         called after the upload, which may take long enough for another process to resume the cluster.
         """
+        self._is_finishing = True
         if keeps_mark:
             is_final, self._has_listed = is_final or self._withdrawn == self._position(), True
         try:
@@ -142,7 +168,8 @@ class ContinuousBackup:
                 await self._call(self.location.touch, mark)
         except StorageError as exc:
             self._log.error("backup failed", reason=str(exc), at="shutdown")
-            return False
+            if not isinstance(exc, _DisplacedError):
+                return False
         return self._saved >= self._position()
 
     def _position(self) -> int:
@@ -160,7 +187,7 @@ class ContinuousBackup:
             size = max(size, runtime.storage.snapshot_bytes)
         return max(self._settings.backup_interval_s, size / self._settings.backup_bytes_per_s)
 
-    async def _wait_due(self) -> int:
+    async def _wait_due(self, *, is_displaced: bool = False) -> int:
         """Wait until it is time to check whether a new backup is needed.
 
         Returns the replica position that the newest backup should have reached.
@@ -175,6 +202,10 @@ class ContinuousBackup:
             if self._deferred <= self._saved < (changed := urgency.last_change(position)):
                 self._deferred, self._deferred_at = changed, now
             interval_s, standby_s = self._interval_s(), self._standby_s()
+            if standby_s:
+                self._has_compared = False
+            elif self._secrets.known and not self._has_compared and position >= self._saved:
+                return wanted
             if wanted > self._saved:
                 if now >= max(changed_at + least_s, self._saved_at + interval_s) + standby_s:
                     return wanted
@@ -187,6 +218,8 @@ class ContinuousBackup:
                 return self._deferred
             if not standby_s and now >= listed_at + CHECK_S:
                 return wanted
+            if is_displaced and now >= listed_at + interval_s:  # a pending restore may have been cancelled
+                return wanted
 
     def _standby_s(self) -> float:
         """Return how long this peer leaves a backup to the others once it is due, which is 0 only on the leader."""
@@ -196,9 +229,9 @@ class ContinuousBackup:
         return self._interval_s() + (0.0 if raft.membership.is_voter(raft.id) or raft.leader == NO_NODE else CHECK_S)
 
     async def _list(self, origin: str) -> Listing:
-        names = await self._call(self.location.names)
+        sizes = await self._call(self.location.sizes)
         cluster_name = self._settings.cluster_name or max(self._runtime().admission.names(), default="")
-        return Listing(names, hash_name(cluster_name), origin)
+        return Listing(sizes, hash_name(cluster_name), origin)
 
     async def _save(self, wanted: int, *, is_final: bool = False) -> str:
         """Write a backup, unless an existing backup of this cluster already covers the replica position ``wanted``.
@@ -207,35 +240,58 @@ class ContinuousBackup:
         Otherwise, return an empty string. Raises StorageError on failure.
         """
         listing = await self._list(origin := self._runtime().admission.origin)
+        is_leader = self._has_compared = self._runtime().driver.node.raft.role is Role.LEADER
         if not origin:
             if wanted:
                 raise StorageError("the cluster has no origin yet: upgrade all voters to this version of replikv")
             return ""
         if (epoch := listing.epoch_to_write()) is None:
-            if listing.has_label:
-                # This cluster was displaced, but has outlived its successor, whose final backup thus misses writes.
-                await self._remove(listing.stopped)
-            if listing.is_paused:
-                raise StorageError(
-                    "a restore is pending: to finish it, stop all peers, move their data directories aside and start"
-                    f" them; to keep the current data, run 'replikv restore --cancel --location {self.location.name}'"
-                )
-            raise StorageError(
-                f"{self.location.name} belongs to another cluster (origin {listing.own[-1].origin[:8]}): if that"
-                " cluster replaces this one, stop this one; otherwise, give each its own location, or move the other"
-                " cluster's files away"
-            )
+            raise await self._save_displaced(listing, origin, wanted)
+        if not listing.has_label and (theirs := newest_backup(each for each in listing.own if each.origin != origin)):
+            await self._check_secret(listing, theirs)  # this cluster has been renamed, and would displace that one
         newest = newest_backup(each for each in listing.own if each[:2] == (epoch, origin))
-        if newest is not None and newest.position != self._saved:
-            self._saved_at = trio.current_time() - max(0.0, (datetime.now(UTC) - newest.created).total_seconds())
-        self._saved, self.last_created = (0, None) if newest is None else (newest.position, newest.created)
-        is_due = self._saved < min(wanted, self._position())
+        is_due = self._is_behind(newest, wanted)
+        if not is_due and (is_leader or is_final) and self._secrets.known and self._position():
+            self._has_compared = self._position() >= self._saved
+            is_due = self._has_compared and await self._has_other_secrets(newest, origin)
         if is_due or self._saved:
             await self._update_labels(listing, epoch, is_final=is_final)
         if is_due:
-            await self._write(listing, epoch, origin)
+            await self._write(listing, epoch, origin, newest)
         stopped = listing.label(epoch, self._saved, "stopped").name
         return stopped if is_final and self._saved == self._position() > 0 and stopped not in listing.stopped else ""
+
+    async def _save_displaced(self, listing: Listing, origin: str, wanted: int) -> StorageError:
+        """Back up a cluster that does not own the location, if it once did, and return the error to report."""
+        name = self.location.name
+        if (epoch := listing.former_epoch()) is None:
+            return StorageError(
+                f"{name} belongs to another cluster (origin {listing.own[-1].origin[:8]}): if that cluster replaces"
+                " this one, stop this one; otherwise, give each its own location, or move the other cluster's files"
+                " away"
+            )
+        # This cluster has outlived its successor, whose final backup thus misses writes.
+        await self._remove(listing.stopped)
+        newest = newest_backup(each for each in listing.own + listing.displaced if each.origin == origin)
+        if self._is_behind(newest, wanted):
+            await self._write(listing, epoch, origin, newest, is_displaced=True)
+        if listing.is_paused:
+            return _DisplacedError(
+                "a restore is pending: to finish it, stop all peers, move their data directories aside and start them;"
+                f" to keep the current data, run 'replikv restore --cancel --location {name}'"
+            )
+        return _DisplacedError(
+            f"{name} belongs to another cluster (origin {listing.own[-1].origin[:8]}), so this one writes"
+            " *.displaced.backup files, which are not restored automatically: stop this cluster if the other one"
+            " replaces it; otherwise, give each its own location"
+        )
+
+    def _is_behind(self, newest: Generation | None, wanted: int) -> bool:
+        """Take note of this cluster's newest backup, and return whether it ends before the position ``wanted``."""
+        if newest is not None and newest.position != self._saved:
+            self._saved_at = trio.current_time() - max(0.0, (datetime.now(UTC) - newest.created).total_seconds())
+        self._saved, self.last_created = (0, None) if newest is None else (newest.position, newest.created)
+        return self._saved < min(wanted, self._position())
 
     async def _update_labels(self, listing: Listing, epoch: int, *, is_final: bool) -> None:
         """Record this cluster's name, and that the cluster is running again if it had shut down."""
@@ -254,13 +310,28 @@ class ContinuousBackup:
             )
             self._log.warning("another cluster uses the backup location", reason=reason)
 
-    async def _write(self, listing: Listing, epoch: int, origin: str) -> None:
+    async def _write(
+        self, listing: Listing, epoch: int, origin: str, newest: Generation | None, *, is_displaced: bool = False
+    ) -> None:
+        fingerprints = await self._to_record(origin)
         runtime, written = self._runtime(), Generation.now(epoch, origin, self._position())
-        path, files = self.location.path / written.name, self.location.files
-        await back_up(runtime.replica, runtime.identity, path, history=False, filesystem=files, run=self._call)
+        written = written._replace(is_displaced=is_displaced)
+        if newest is not None and newest.position == written.position:  # only the secrets differ
+            written = written._replace(created=max(written.created, newest.created + timedelta(seconds=1)))
+        await back_up(
+            runtime.replica,
+            runtime.identity,
+            self.location.path / written.name,
+            history=False,
+            filesystem=self.location.files,
+            fingerprints=fingerprints,
+            run=self._call,
+        )
         self._saved, self._saved_at, self.last_created = written.position, trio.current_time(), written.created
+        self._seen = written.name, fingerprints
         self._log.debug("backup written", name=written.name)
-        await self._remove(listing.obsolete(written, self._settings.backups_kept))
+        obsolete = listing.obsolete(written, self._settings.backups_kept, self._settings.backup_history_bytes_max)
+        await self._remove(obsolete[:DELETIONS_AT_SHUTDOWN_MAX] if self._is_finishing else obsolete)
 
     async def _remove(self, names: list[str]) -> None:
         for name in names:
@@ -281,6 +352,41 @@ class ContinuousBackup:
                         " the current data, use a new location"
                     )
 
+    # -- secrets -------------------------------------------------------------------------------------------------------
+
+    async def _fingerprints(self, salt: str) -> Fingerprints:
+        if self._computed is None or self._computed.salt != salt:
+            self._computed = await run_in_thread(Fingerprints.compute, self._secrets.known, salt)
+        return self._computed
+
+    async def _to_record(self, origin: str) -> Fingerprints | None:
+        """Return the fingerprints that this peer's backups have."""
+        return await self._fingerprints(origin) if self._secrets.known and not self._secrets.are_optional else None
+
+    async def _recorded_in(self, backup: Generation) -> Fingerprints | None:
+        if self._seen[0] != backup.name:
+            self._seen = backup.name, await self._call(self.location.fingerprints, backup.name)
+        return self._seen[1]
+
+    async def _has_other_secrets(self, newest: Generation | None, origin: str) -> bool:
+        """Return whether the location needs a backup to record this peer's secrets, even if the data is unchanged."""
+        try:
+            return newest is None or await self._recorded_in(newest) != await self._to_record(origin)
+        except CorruptionError:
+            return True
+
+    async def _check_secret(self, listing: Listing, backup: Generation) -> None:
+        """Raise StorageError unless this peer may restore the backup, and succeed its cluster."""
+        if listing.permits(backup) or (recorded := await self._recorded_in(backup)) is None:
+            return
+        if recorded.digests.isdisjoint((await self._fingerprints(recorded.salt)).digests):
+            which = "a different secret" if self._secrets.known else "a secret, and this one has none"
+            raise StorageError(
+                f"{self.location.name} belongs to a cluster with {which}; if that is another environment, give this"
+                " cluster a location of its own; if this cluster replaces that one, add its secret to REPLIKV_SECRET"
+                f" (secret=), or run 'replikv restore --location {self.location.name} --allow-new-secret'"
+            )
+
     # -- reading -------------------------------------------------------------------------------------------------------
 
     async def restore(self, origin: str) -> RestoredBackup | None:
@@ -296,6 +402,7 @@ class ContinuousBackup:
             await self._call(self.location.touch, probe)
             await self._call(self.location.remove, probe)
             return None
+        await self._check_secret(listing, newest)
         created, state = await self._read(newest)
         epoch, position = listing.next_epoch, listing.next_position(state.position)
         # The label comes first, because a claim without one would apply to clusters of every name.
@@ -310,7 +417,8 @@ class ContinuousBackup:
         Raises StorageError on failure.
         """
         runtime = self._runtime()
-        generations = generations_in(await self._call(self.location.names))
+        names = await self._call(self.location.names)
+        generations = generations_in(names) + generations_in(names, displaced=True)
         newest = newest_backup(each for each in generations if each.origin == runtime.admission.origin)
         return (await self._read(newest))[1] if newest and newest.position > runtime.replica.position else None
 
