@@ -109,7 +109,7 @@ class ClusterBase(Wrapper[replikv.Cluster]):
             self._pair_with(cluster.Cluster._from_trio(self._wrapped, caller), caller)
         return cast("blocking.Cluster", self._blocking)
 
-    def connect(self, *, timeout_s: float = 10.0) -> Connection[Self]:
+    def connect(self, *, timeout_s: float = 10.0, required: bool = True) -> Connection[Self]:
         """Use the existing cluster from a command or a script, for settings, the map and locks.
 
         ::
@@ -121,8 +121,8 @@ class ClusterBase(Wrapper[replikv.Cluster]):
 
         Unlike starting the cluster, this never creates a cluster and never runs jobs. If the server is down, it uses
         this host's data, and logs a warning if there is no quorum to confirm that the data is current. If there is no
-        cluster at all, as in a Docker build, it logs a warning and the block still runs: bound settings keep their
-        defaults, and using the map or a lock raises ClusterClosedError.
+        cluster at all, it raises ClusterClosedError. The exception is a test run, in which it starts the cluster in the
+        run's temporary directory.
 
         If this host has no data, or the server runs without ``workers``, this process joins through the configured
         addresses as an in-memory learner, which the members must be able to reach on an ephemeral port. On a host
@@ -135,22 +135,29 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         Args:
             timeout_s: How long to wait for a cluster that exists, in seconds. If the cluster is shutting down in this
                 process, the timeout starts once it has stopped.
+            required: Pass False to run the block even if there is no cluster, as in a Docker build. Bound settings then
+                keep their defaults, and using the map or a lock raises ClusterClosedError.
 
         Raises:
+            ClusterClosedError: There is no cluster, and ``required`` is true.
             UnavailableError: The cluster exists, but this process could not join it within ``timeout_s``.
             AuthenticationError: A member rejected this process's secret or certificate, and none accepted it.
             DataDirInUseError: Another process is using ``data_dir``, without ``workers`` or an address to join at.
         """
-        return Connection(self, lambda: self.blocking.connect(timeout_s=timeout_s), lambda: self._connect(timeout_s))
+        return Connection(
+            self,
+            lambda: self.blocking.connect(timeout_s=timeout_s, required=required),
+            lambda: self._connect(timeout_s, required=required),
+        )
 
     @contextlib.asynccontextmanager
-    async def _connect(self, timeout_s: float) -> AsyncGenerator[None]:
+    async def _connect(self, timeout_s: float, *, required: bool) -> AsyncGenerator[None]:
         check_asyncio()
         self._for_read()  # in a forked worker, the cluster has to outlast the block
-        with self._lifecycle.connecting(timeout_s):
+        with self._lifecycle.connecting(timeout_s, required=required):
             mailbox = self._caller.open()
             try:
-                connection = self._run.connection(mailbox.peer_loop)
+                connection = self._run.connection(mailbox.peer_loop, required=required)
                 async with AsyncioBlock(self._caller, connection, stall_timeout_s=timeout_s):
                     yield
             finally:

@@ -241,8 +241,9 @@ class Cluster(ClusterBase):
         Assigning to a field affects only this process. An assignment inside a nested object can be lost when another of
         that object's fields changes, and return when all of its keys are deleted.
 
-        Can be called from any thread, before or after the cluster starts. See docs/live-settings.md, and
-        ``help("replikv.live_settings")`` for rare cases.
+        Can be called from any thread, before or after the cluster starts. Until a cluster from :meth:`from_env` starts,
+        the object has the values that a running peer on this host had at this call, except in tests. All calls together
+        wait at most a second for those. See docs/live-settings.md, and ``help("replikv.live_settings")``.
 
         Args:
             prefix: The prefix of the keys. It must end with a separator, such as ``/``.

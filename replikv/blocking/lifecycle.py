@@ -223,7 +223,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         return cast("aio.Cluster", self._aio)
 
     @contextlib.contextmanager
-    def connect(self, *, timeout_s: float = 10.0) -> Iterator[Self]:
+    def connect(self, *, timeout_s: float = 10.0, required: bool = True) -> Iterator[Self]:
         """Use the existing cluster from a command or a script, for settings, the map and locks.
 
         ::
@@ -233,8 +233,8 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
 
         Unlike starting the cluster, this never creates a cluster and never runs jobs. If the server is down, it uses
         this host's data, and logs a warning if there is no quorum to confirm that the data is current. If there is no
-        cluster at all, as in a Docker build, it logs a warning and the block still runs: bound settings keep their
-        defaults, and using the map or a lock raises ClusterClosedError.
+        cluster at all, it raises ClusterClosedError. The exception is a test run, in which it starts the cluster in the
+        run's temporary directory.
 
         If this host has no data, or the server runs without ``workers``, this process joins through the configured
         addresses as an in-memory learner, which the members must be able to reach on an ephemeral port. On a host
@@ -247,8 +247,11 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         Args:
             timeout_s: How long to wait for a cluster that exists, in seconds. If the cluster is shutting down in this
                 process, the timeout starts once it has stopped.
+            required: Pass False to run the block even if there is no cluster, as in a Docker build. Bound settings then
+                keep their defaults, and using the map or a lock raises ClusterClosedError.
 
         Raises:
+            ClusterClosedError: There is no cluster, and ``required`` is true.
             UnavailableError: The cluster exists, but this process could not join it within ``timeout_s``.
             AuthenticationError: A member rejected this process's secret or certificate, and none accepted it.
             DataDirInUseError: Another process is using ``data_dir``, without ``workers`` or an address to join at.
@@ -258,10 +261,11 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
             self._start_on_first_use()
         if lifecycle.has_ended:
             self._lost.clear()
-        with lifecycle.connecting(timeout_s):
+        with lifecycle.connecting(timeout_s, required=required):
             try:
                 caller.open(user)
-                with ThreadBlock(caller, None, self._run.connection(caller.peer_loop), stall_timeout_s=timeout_s):
+                connection = self._run.connection(caller.peer_loop, required=required)
+                with ThreadBlock(caller, None, connection, stall_timeout_s=timeout_s):
                     yield self
             finally:
                 caller.close(user)

@@ -57,9 +57,9 @@ class SharedRun:
         share = partial(self._share, use, logs_failure=not self._interrupts_body)
         return (lambda _: self._lifecycle.borrow()) if self._lifecycle.jobs.is_calling else share
 
-    def connection(self, peer_loop: PeerLoop) -> Callable[[], AbstractAsyncContextManager[None]]:
+    def connection(self, peer_loop: PeerLoop, *, required: bool) -> Callable[[], AbstractAsyncContextManager[None]]:
         """Prepare :meth:`Lifecycle.connect`. Call this in the application's task or thread."""
-        return partial(self._lifecycle.connect, partial(self.entry(Use.CONNECTION), peer_loop))
+        return partial(self._lifecycle.connect, partial(self.entry(Use.CONNECTION), peer_loop), required=required)
 
     async def run(self, peer_loop: PeerLoop, started: Callable[[], object]) -> None:
         """Keep the cluster open until it is shut down."""

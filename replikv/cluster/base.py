@@ -100,7 +100,7 @@ class ClusterBase(ProcessLocal):
                 yield
 
     @contextlib.asynccontextmanager
-    async def connect(self, *, timeout_s: float = 10.0) -> AsyncGenerator[Self]:
+    async def connect(self, *, timeout_s: float = 10.0, required: bool = True) -> AsyncGenerator[Self]:
         """Use the existing cluster from a command or a script, for settings, the map and locks.
 
         ::
@@ -110,8 +110,8 @@ class ClusterBase(ProcessLocal):
 
         Unlike entering the cluster itself, this never creates a cluster and never runs jobs. If the server is down, it
         uses this host's data, and logs a warning if there is no quorum to confirm that the data is current. If there is
-        no cluster at all, as in a Docker build, it logs a warning and the block still runs: bound settings keep their
-        defaults, and using the map or a lock raises ClusterClosedError.
+        no cluster at all, it raises ClusterClosedError. The exception is a test run, in which it starts the cluster in
+        the run's temporary directory.
 
         If this host has no data, or the server runs without ``workers``, this process joins through the configured
         addresses as an in-memory learner, which the members must be able to reach on an ephemeral port. On a host
@@ -124,12 +124,15 @@ class ClusterBase(ProcessLocal):
         Args:
             timeout_s: How long to wait for a cluster that exists, in seconds. If the cluster is shutting down in this
                 process, the timeout starts once it has stopped.
+            required: Pass False to run the block even if there is no cluster, as in a Docker build. Bound settings then
+                keep their defaults, and using the map or a lock raises ClusterClosedError.
 
         Raises:
+            ClusterClosedError: There is no cluster, and ``required`` is true.
             UnavailableError: The cluster exists, but this process could not join it within ``timeout_s``.
             AuthenticationError: A member rejected this process's secret or certificate, and none accepted it.
             DataDirInUseError: Another process is using ``data_dir``, without ``workers`` or an address to join at.
         """
-        with self._lifecycle.connecting(timeout_s):
-            async with self._lifecycle.connect(lambda: self):
+        with self._lifecycle.connecting(timeout_s, required=required):
+            async with self._lifecycle.connect(lambda: self, required=required):
                 yield self

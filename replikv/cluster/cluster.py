@@ -307,8 +307,9 @@ class Cluster(ClusterBase):
         Assigning to a field affects only this process. An assignment inside a nested object can be lost when another of
         that object's fields changes, and return when all of its keys are deleted.
 
-        Can be called from any thread, before or after the cluster starts. See docs/live-settings.md, and
-        ``help("replikv.live_settings")`` for rare cases.
+        Can be called from any thread, before or after the cluster starts. Until a cluster from :meth:`from_env` starts,
+        the object has the values that a running peer on this host had at this call, except in tests. All calls together
+        wait at most a second for those. See docs/live-settings.md, and ``help("replikv.live_settings")``.
 
         Args:
             prefix: The prefix of the keys. It must end with a separator, such as ``/``.
@@ -321,7 +322,7 @@ class Cluster(ClusterBase):
             ConfigurationError: An argument is invalid, or the class's checks cannot be run again on this object, as
                 when its hooks need an ``InitVar`` without a default, or reject the object's own values.
         """
-        self._runner.registrations.bind(prefix, settings, fields)
+        self._runner.registrations.bind(prefix, settings, fields, self._lifecycle.load_initial_values)
         return settings
 
     def on_change[F: CallbackFunction](self, key: str, *, retries: int = 0) -> Callable[[F], F]:

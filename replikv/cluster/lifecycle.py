@@ -14,11 +14,14 @@ import trio
 
 from replikv.cluster.blocks import RunningBlock, Started, block_error
 from replikv.cluster.environment import is_sandboxed, jobs_variable
+from replikv.cluster.initial_values import load_initial_values
 from replikv.cluster.runner import Runner
 from replikv.cluster.states import TRANSITIONS, Mode, State, Use
 from replikv.cluster.unstarted import Api, unstarted_error
+from replikv.control.protocol import control_path
 from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
 from replikv.jobs.eligibility import Hold, ServerState, Situation, reason_to_hold_jobs
+from replikv.live_settings.binding import Binding
 from replikv.masking import HIDDEN
 from replikv.peer.bootstrap.enrollment import NoClusterError
 from replikv.peer.peer import Peer
@@ -29,6 +32,7 @@ from replikv.process.loop_thread import LoopThread, check_trio
 from replikv.process.servers import Role, stop_server_when_ready
 from replikv.process.servers.frameworks import is_command
 from replikv.process.stalls import current_stall_detector
+from replikv.project.sandbox import current_sandbox
 
 __all__ = ["Lifecycle", "NewRunner", "User"]
 
@@ -62,6 +66,8 @@ class User:
     use: Use
     timeout_s: float = 0.0
     """For a connection, how long to wait for the cluster."""
+    is_required: bool = True
+    """For a connection, whether it is an error if there is no cluster."""
     is_inherited: bool = False
     """Whether this is a connection that the parent process opened."""
     run: _Run | None = None
@@ -77,6 +83,7 @@ class Lifecycle:
         self.runner = runner = new_runner(self.closed_error)
         self.registrations = runner.registrations
         self.jobs = runner.registrations.jobs
+        self.jobs.needs_cluster = self._needs_cluster
         self.settings = runner.config.settings
         self._api: Api = "trio"
         self._state = State.NEW
@@ -145,7 +152,7 @@ class Lifecycle:
         if self.runs_in_parent:
             return forked_error()
         if (run := self._run) is not None and run.no_cluster:
-            return ClusterClosedError(f"there is no cluster to connect to: {run.no_cluster}; start the server first")
+            return _no_cluster_error(run.no_cluster)
         if (peer := self.runner.stopped_peer) is not None:
             return peer.access.closed_error()
         if self.has_ended:
@@ -214,14 +221,20 @@ class Lifecycle:
     def _connections(self) -> list[User]:
         return [user for user in self._users.copy() if user.use is Use.CONNECTION and user.run is None]
 
-    def connecting(self, timeout_s: float) -> AbstractContextManager[None]:
+    def _needs_cluster(self) -> bool:
+        """Return whether a missing cluster means an outage, as opposed to a fresh checkout or a Docker build."""
+        return bool(self.runner.config.other_addresses) and all(user.is_required for user in self._connections)
+
+    def connecting(self, timeout_s: float, *, required: bool) -> AbstractContextManager[None]:
         """Return the context manager that surrounds :meth:`connect`. Raises ConfigurationError."""
         if isinstance(timeout_s, bool) or not isinstance(timeout_s, int | float) or not timeout_s > 0:  # type: ignore[redundant-expr]
             raise ConfigurationError(f"timeout_s must be a positive number of seconds, not {timeout_s!r:.100}")
-        return self.using(User(Use.CONNECTION, timeout_s))
+        return self.using(User(Use.CONNECTION, timeout_s, is_required=required))
 
     @contextlib.asynccontextmanager
-    async def connect(self, hold: Callable[[], AbstractAsyncContextManager[object]]) -> AsyncGenerator[None]:
+    async def connect(
+        self, hold: Callable[[], AbstractAsyncContextManager[object]], *, required: bool
+    ) -> AsyncGenerator[None]:
         """Implement :meth:`Cluster.connect`. ``hold`` returns a context manager that keeps the cluster running."""
         async with contextlib.AsyncExitStack() as stack:
             was_running = self.is_running
@@ -230,8 +243,9 @@ class Lifecycle:
             except NoClusterError as exc:
                 assert self._run is not None
                 self._run.no_cluster = str(exc)
-                reason = f"{exc}; settings keep their defaults, and the map and locks are unavailable"
-                get_logger("cluster").warning("no cluster to connect to", reason=reason)
+                if required:
+                    hint = ". If default settings will do, as in a Docker build, use cluster.connect(required=False)"
+                    raise _no_cluster_error(str(exc), hint) from None
             else:
                 if not was_running:
                     await _catch_up(self.open_peer())
@@ -317,6 +331,15 @@ class Lifecycle:
         """Record the end of a lifespan, after which its jobs may be declared again."""
         if not self._connections:
             self.jobs.exits += 1
+
+    def load_initial_values(self, binding: Binding) -> bool:
+        """Give a new binding the values of a peer on this host, if it should have them, and return whether it does."""
+        data_dir = self.runner.data_dir
+        socket = control_path(data_dir, self.settings.control_socket)
+        if data_dir is None or socket is None or not self.runner.config.from_env or self.is_running:
+            return False
+        is_test = self.mode is Mode.ISOLATED or current_sandbox() is not None  # ``replikv check`` isolates, too
+        return not is_test and load_initial_values(data_dir, socket, binding)
 
     # -- implicit starts -----------------------------------------------------------------------------------------------
 
@@ -553,6 +576,13 @@ class Lifecycle:
                 server=self._run.server,
             )
         )
+
+
+def _no_cluster_error(reason: str, hint: str = "") -> ClusterClosedError:
+    return ClusterClosedError(
+        f"there is no cluster to connect to: {reason}; start the server first, and give this process the server's"
+        f" REPLIKV_DATA_DIR and other variables, or its working directory{hint}"
+    )
 
 
 async def _catch_up(peer: Peer) -> None:

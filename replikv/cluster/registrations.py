@@ -10,6 +10,7 @@ from replikv.cluster.listeners import Listeners
 from replikv.cluster.unstarted import UnstartedWarning
 from replikv.jobs.host import JobHost
 from replikv.jobs.idle import IdleJobs
+from replikv.live_settings.binding import Binding
 from replikv.live_settings.bindings import Bindings
 from replikv.process.holders import HolderWatchdog
 from replikv.settings import Settings
@@ -37,9 +38,12 @@ class Registrations:
         self.gateways: list[Callable[[], list[str]]] = [] if worker is None else worker.gateways
         """For each running etcd gateway with TLS files, a thread-safe function that returns its findings."""
 
-    def bind(self, prefix: str, settings: object, fields: Iterable[str] | None) -> None:
-        """Implement :meth:`Cluster.bind`."""
-        self.callbacks.add_binding(self.bindings.add(prefix, settings, fields))
+    def bind(
+        self, prefix: str, settings: object, fields: Iterable[str] | None, load: Callable[[Binding], bool]
+    ) -> None:
+        """Implement :meth:`Cluster.bind`. ``load`` tries to give a new binding the values of a running peer."""
+        binding = self.bindings.add(prefix, settings, fields, lambda new: self.unstarted_warning.note_values(load(new)))
+        self.callbacks.add_binding(binding)
         self.unstarted_warning.arm()
 
     def problems(self) -> list[str]:

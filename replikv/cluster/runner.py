@@ -191,6 +191,8 @@ class Runner:
             get_logger("startup").warning("running without the GIL", reason=reason)
         if self.config.from_env and mode is not Mode.ISOLATED and is_sandboxed(self.data_dir):
             self._stay_in_sandbox()
+        if mode is Mode.CONNECTION and is_sandboxed(self.data_dir) and not self.config.other_addresses:
+            mode = Mode.MEMBER  # no server creates a test run's cluster; the lifecycle still holds back the jobs
         # A forked worker serves requests while it starts.
         self._machines.prepare(keeps_state=is_heir and Mode.ISOLATED not in (mode, self._mode))
         worker = self._worker

@@ -1,6 +1,6 @@
 """Reports that a process has not started its cluster.
 
-Using the map raises an error. Settings and jobs need a warning, or they would silently keep their defaults or not run.
+Using the map raises an error. Settings and jobs need a warning, or they would silently stay as they are or not run.
 """
 
 import contextlib
@@ -67,6 +67,7 @@ def has_data(data_dir: Path | None) -> bool:
 class UnstartedWarning:
     """Warns once about jobs after a few seconds, and once about settings then or at exit, unless disarmed first.
 
+    A short command that got all of its values from a running peer has done nothing wrong, and is not warned at exit.
     Reading a bound object runs no replikv code, so the check needs a thread of its own.
     """
 
@@ -74,8 +75,18 @@ class UnstartedWarning:
         self._data_dir = data_dir
         self._is_disarmed = current_sandbox() is not None and (data_dir is None or is_sandboxed(data_dir))
         self._has_settings = self._has_jobs = False
+        self._has_loaded_values = self._has_defaults = False
         self._wakeup = threading.Event()
         self._unregister: Callable[[], object] | None = None
+
+    def note_values(self, are_loaded: bool) -> None:
+        """Record whether a new binding has the values of a running peer, as opposed to its defaults."""
+        self._has_loaded_values |= are_loaded
+        self._has_defaults |= not are_loaded
+
+    @property
+    def _has_all_values(self) -> bool:
+        return self._has_loaded_values and not self._has_defaults
 
     def arm(self, *, for_jobs: bool = False) -> None:
         """Start waiting for the cluster to start, because of settings or jobs. Does nothing if it already has."""
@@ -87,7 +98,7 @@ class UnstartedWarning:
 
     def _start(self) -> None:
         self._wakeup = threading.Event()
-        self._unregister = call_at_exit(self._check_settings)
+        self._unregister = call_at_exit(lambda: None if self._has_all_values else self._check_settings())
         if uwsgi.forks_without_hooks():
             uwsgi.call_after_fork(self._start)
         elif not self._is_disarmed:
@@ -126,11 +137,14 @@ class UnstartedWarning:
     def _check_settings(self) -> None:
         if self._has_settings and not self._is_disarmed and not _is_supervisor() and has_data(self._data_dir):
             self.disarm()
+            if self._has_all_values:
+                effect = "its settings keep the values that they had when they were bound, and miss later changes"
+            else:
+                effect = f"it uses default settings instead of those in {self._data_dir}"
             get_logger("settings").warning(
                 "settings are not live",
-                reason=f"this process has not started its cluster, so it uses the default settings instead of those in"
-                f" {self._data_dir}; use 'with cluster.connect():' in a command, or start the cluster in a server or"
-                " worker",
+                reason=f"this process has not started its cluster, so {effect}; use 'with cluster.connect():' in a"
+                " command, or start the cluster in a server or worker",
             )
 
 

@@ -5,6 +5,7 @@ import getpass
 import json
 import os
 import socket
+import time
 from collections.abc import Generator
 from pathlib import Path
 from types import TracebackType
@@ -52,12 +53,14 @@ class ControlClient:
 
     Calls block, and raise replikv's usual exceptions. NoPeerError, an UnavailableError, means that no peer is
     listening, or that :meth:`call` got no response within ``answer_s`` (30 seconds by default). Connecting to a peer
-    of a release before 0.7.0 raises ConfigurationError.
+    of a release before 0.7.0 raises ConfigurationError. After ``deadline``, a value of ``time.monotonic()``, waiting
+    for any response raises NoPeerError, even in :meth:`items`.
     """
 
-    def __init__(self, path: Path, *, answer_s: float = ANSWER_TIMEOUT_S) -> None:
+    def __init__(self, path: Path, *, answer_s: float = ANSWER_TIMEOUT_S, deadline: float | None = None) -> None:
         self.path = path
         self._answer_s = answer_s
+        self._deadline = deadline
         self._id = 0
         self.attribute()
         timeout_s = min(answer_s, GREETING_TIMEOUT_S)
@@ -165,6 +168,10 @@ class ControlClient:
                     self._cancel(call_id)
 
     def _receive(self) -> dict[str, Any]:
+        if self._deadline is not None:
+            if (left_s := self._deadline - time.monotonic()) <= 0:
+                raise NoPeerError("the peer did not respond before the deadline")
+            self._socket.settimeout(min(left_s, self._socket.gettimeout() or left_s))
         try:
             line = self._file.readline()
         except TimeoutError as exc:

@@ -55,6 +55,8 @@ class JobHost:
         # For each run in progress, an event that is set when it has finished or been aborted, and its grace period.
         self._runs: dict[trio.Event, float] = {}
         self._unfenced_runs: list[None] = []
+        self.needs_cluster: Callable[[], bool] = lambda: False
+        """Returns whether ``run_now`` fails if it finds no cluster. The lifecycle sets it."""
 
     # -- for schedules -------------------------------------------------------------------------------------------------
 

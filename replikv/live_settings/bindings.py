@@ -86,12 +86,19 @@ class Bindings:
     def __len__(self) -> int:
         return len(self._all)
 
-    def add(self, prefix: str, settings: object, fields: Iterable[str] | None = None) -> Binding:
-        """Implement :meth:`Cluster.bind`."""
+    def add(
+        self,
+        prefix: str,
+        settings: object,
+        fields: Iterable[str] | None = None,
+        prepare: Callable[[Binding], object] = lambda _: None,
+    ) -> Binding:
+        """Implement :meth:`Cluster.bind`. ``prepare`` gets a new binding before the peer's thread can update it."""
         bound = self._index.by_object_id.get(id(settings))
         if bound is None:
             bound = Binding(prefix, settings, fields)
             bound.collected.join(self._secrets)
+            prepare(bound)
             self._index.add(bound)
             if reason := bound.limitations():
                 self._log.warning("a settings class is only partly live", reason=reason)

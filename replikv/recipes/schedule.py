@@ -123,15 +123,18 @@ class Schedule:
         for its own run.
 
         If the cluster is not running in this process, the call connects to it as ``cluster.connect()`` does. If there
-        is no cluster at all, the function is simply called, with a :class:`Run` whose token is 0.
+        is no cluster at all, as in a fresh checkout, the function is simply called, with a :class:`Run` whose token is
+        0. However, if other hosts are configured and none answers, the call fails, unless it is inside
+        ``cluster.connect(required=False)``.
 
         Raises:
+            ClusterClosedError: Other hosts are configured, but there is no cluster to connect to.
             ConfigurationError: This schedule has no job with that name, or it is a ``forever`` job that is running.
             LeaseExpiredError: The run lost its lease, so another run may have started.
             TimeoutError: The run exceeded the job's ``timeout_s``. The job's ``retries`` do not apply to this call.
         """
         job = self._scheduler.find(name)
-        async with self._cluster.connect():
+        async with self._cluster.connect(required=self._scheduler.host.needs_cluster()):
             if self._scheduler.is_open:
                 async with self._scheduler.claim(job) as run:
                     return await _call(job, run)

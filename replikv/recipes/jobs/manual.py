@@ -13,6 +13,7 @@ import trio
 
 from replikv import Cluster, Compare, ConfigurationError, Lease, ReplikvError, Store
 from replikv.jobs import state as job_state
+from replikv.process.logs import get_logger
 from replikv.recipes.changes import wait_changed
 from replikv.recipes.jobs import records
 from replikv.recipes.jobs.attempts import Attempt, describe_error
@@ -28,7 +29,9 @@ __all__ = ["claim_run", "finish_by_clock", "traced", "unfenced_run"]
 
 
 def unfenced_run(job: Job) -> Run:
-    """Return the Run for a job that is called without a cluster."""
+    """Return the Run for a job that is called without a cluster, and warn that it is."""
+    reason = "the job runs with the default settings, and nothing keeps another run from starting"
+    get_logger("cluster").warning("no cluster to connect to", job=job.name, reason=reason)
     fence = Compare.create_revision(job.keys.running, "==", 0)
     return Run(job.name, datetime.datetime.now(datetime.UTC), 0, fence, threading.Event(), None)
 
