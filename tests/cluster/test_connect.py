@@ -1,6 +1,8 @@
 """``cluster.connect()`` uses an existing cluster, and neither creates one nor runs jobs."""
 
 import asyncio
+import contextlib
+import importlib
 import os
 import threading
 import time
@@ -13,7 +15,15 @@ from support.clusters import running
 from support.projects import SMALL, Shop, project, python  # noqa: F401
 
 import replikv
-from replikv import ClusterClosedError, DataDirInUseError, MemoryNetwork, MemoryTransport, UnavailableError, aio
+from replikv import (
+    ClusterClosedError,
+    DataDirInUseError,
+    MemoryNetwork,
+    MemoryTransport,
+    UnavailableError,
+    aio,
+    blocking,
+)
 from replikv.blocking import Cluster
 from replikv.blocking.recipes import Schedule
 from replikv.demo.ports import HOST, free_ports
@@ -92,15 +102,16 @@ def test_jobs_run_after_connect_exits_if_the_application_has_started_the_cluster
     cluster.close()
 
 
-def test_connect_warns_and_creates_nothing_if_there_is_no_cluster(caplog):
+def test_connect_creates_nothing_if_there_is_no_cluster_and_raises_unless_none_is_required(caplog):
     command, shop = application()
-    with command.connect():
+    with pytest.raises(ClusterClosedError, match=r"no data in .*REPLIKV_DATA_DIR.*required=False"), command.connect():
+        pytest.fail("the block ran")
+    with command.connect(required=False):
         assert 0 == shop.discount
         for use in (lambda: command.store["key"], command.lock("billing").__enter__, command.status, command.start):
             with pytest.raises(ClusterClosedError, match=r"no cluster|no data"):
                 use()
-    assert [] == os.listdir()
-    assert ["no cluster to connect to"] == [message.partition(" reason=")[0] for message in caplog.messages]
+    assert ([], []) == (os.listdir(), caplog.messages)
     command.store["key"] = 1  # it still starts on first use
     command.close()
 
@@ -110,9 +121,18 @@ def test_an_asyncio_cluster_connects_with_and_without_an_event_loop():
         async with cluster.connect():
             return await cluster.store.increment("count")
 
+    async def build():
+        async with cluster.connect(required=False):
+            return shop.discount
+
     cluster, shop = application(aio.Cluster)
-    with pytest.raises(ClusterClosedError, match="no cluster to connect to"):
+    with pytest.raises(ClusterClosedError, match="required=False"):
         asyncio.run(command())
+    with pytest.raises(ClusterClosedError, match="required=False"), cluster.connect():
+        pass
+    with cluster.connect(required=False):
+        assert 0 == shop.discount
+    assert 0 == asyncio.run(build())
     leave_data()
     assert (1, 15) == (asyncio.run(command()), shop.discount)
     with cluster.connect():
@@ -132,7 +152,10 @@ def test_connecting_an_asyncio_cluster_under_trio_names_the_right_api():
 
 async def test_a_trio_cluster_connects():
     cluster, shop = application(replikv.Cluster)
-    async with cluster.connect():
+    with pytest.raises(ClusterClosedError, match="required=False"):
+        async with cluster.connect():
+            pass
+    async with cluster.connect(required=False):
         assert 0 == shop.discount
     await trio.to_thread.run_sync(leave_data)
     with pytest.raises(KeyError):
@@ -171,22 +194,46 @@ async def test_connect_raises_instead_of_using_defaults_if_the_cluster_cannot_ad
 
 
 @pytest.mark.parametrize("arguments", [{"members": MEMBERS}, {"address": "a:1", "join": ["a:1"], "expect": 1}])
-def test_connect_does_not_bootstrap_a_configured_cluster(arguments, caplog):
+def test_connect_does_not_bootstrap_a_configured_cluster(arguments):
     command, _ = application(Cluster, "a", transport=MemoryTransport(MemoryNetwork()), **arguments)
-    with command.connect():
-        assert "no member of a cluster answers" in caplog.text
+    with pytest.raises(ClusterClosedError, match="no member of a cluster answers"), command.connect():
+        pass
     assert [] == os.listdir()
 
 
-def test_connect_does_not_complete_a_bootstrap_that_a_server_began(caplog):
+@pytest.mark.parametrize("api", [replikv, aio, blocking], ids=["trio", "asyncio", "threads"])
+def test_run_now_works_in_a_fresh_checkout_but_not_while_the_other_hosts_are_down(api, caplog):
+    def run_now(*, is_build=False, **arguments):
+        cluster, _ = application(api.Cluster, "a", **arguments)
+        schedule = importlib.import_module(f"{api.__name__}.recipes").Schedule(cluster)
+        schedule.every(days=1, name="bill")(lambda run: run.token)
+        around = cluster.connect(required=False) if is_build else contextlib.nullcontext()
+
+        async def command():
+            async with around:
+                return await schedule.run_now("bill")
+
+        if api is blocking:
+            with around:
+                return schedule.run_now("bill")
+        return asyncio.run(command()) if api is aio else trio.run(command)
+
+    assert (0, []) == (run_now(), os.listdir())
+    assert "no cluster to connect to" in caplog.text
+    with pytest.raises(ClusterClosedError, match="no member of a cluster answers"):
+        run_now(members=MEMBERS, transport=MemoryTransport(MemoryNetwork()))
+    assert 0 == run_now(is_build=True, members=MEMBERS, transport=MemoryTransport(MemoryNetwork()))
+
+
+def test_connect_does_not_complete_a_bootstrap_that_a_server_began():
     command, _ = application(Cluster, "a", members=MEMBERS, transport=MemoryTransport(MemoryNetwork()))
     with pytest.raises(TimeoutError):
         command.start(timeout_s=0.1)
     while not os.path.exists(".replikv/a/meta"):
         with pytest.raises(TimeoutError):
             command.start(timeout_s=1)
-    with command.connect():
-        assert "has never started" in caplog.text
+    with pytest.raises(ClusterClosedError, match="has never started"), command.connect():
+        pass
 
 
 @pytest.mark.portable
