@@ -10,10 +10,12 @@ deleted in the meantime still gives the real default.
 
 import contextlib
 import math
+import os
+import re
 import sys
 import time
 from collections.abc import Iterable, Iterator
-from itertools import groupby
+from itertools import chain, groupby
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -28,13 +30,22 @@ from replikv.machine.reserved_keys import LAST_VALID_PREFIX
 from replikv.machine.values import encode_value
 from replikv.process.logs import get_logger
 
-__all__ = ["load_initial_values"]
+__all__ = ["InitialValues"]
 
 BUDGET_S: Final = 0.9
 """The time that all of a process's objects may take together. The rest of a second is for using the last answer."""
 
 BUDGET_PERIOD_S: Final = 60.0
 """How often the budget is renewed, for a process that binds further objects long after its imports."""
+
+SINGLE_READS: Final = 16
+"""How many objects are read one by one. That takes a millisecond or more each, which is too slow for many tenants."""
+
+BATCH_KEYS_MAX: Final = 10_000
+"""How many keys are then read at once, from the prefix that the objects share. This takes about a tenth of a second."""
+
+BATCH_LIFETIME_S: Final = 10.0
+"""How long those keys are used for further objects, which is enough to bind as many as the budget allows."""
 
 
 class _Put(NamedTuple):
@@ -44,6 +55,21 @@ class _Put(NamedTuple):
     key: str
     data: bytes
     is_creation: bool
+
+
+class _Batch(NamedTuple):
+    """The keys under a prefix that several objects share."""
+
+    prefix: str
+    puts: dict[str, _Put]
+    expires_at: float
+
+    def puts_for(self, binding: Binding) -> list[_Put] | None:
+        """Return the binding's keys, or None if the batch may lack some."""
+        is_cut_off = len(self.puts) == BATCH_KEYS_MAX and max(binding.paths, default="") > next(reversed(self.puts))
+        if is_cut_off or not binding.prefix.startswith(self.prefix):
+            return None
+        return [self.puts[key] for key in binding.paths if key in self.puts]
 
 
 class _Budget:
@@ -65,36 +91,65 @@ class _Budget:
 
 _budget: Final = _Budget()
 
-_responsive: Final[dict[Path, Path]] = {}
-"""For each host's socket, the one that answered last. It is asked first, so a paused process delays only one object."""
 
+class InitialValues:
+    """Reads the values for one cluster's new bindings from the peers that use its data directory."""
 
-def load_initial_values(data_dir: Path, socket: Path, binding: Binding) -> bool:
-    """Copy a running peer's values into the binding's object, and return whether any peer answered in time. Blocks."""
-    with _budget.spending() as deadline:
-        for path, is_last in _candidates(data_dir, socket, deadline):
+    def __init__(self) -> None:
+        # The socket that answered last. It is asked first, so that a paused process delays only one object.
+        self._responsive: Path | None = None
+        self._prefixes: list[str] = []
+        self._batch: _Batch | None = None
+
+    def load(self, data_dir: Path, socket: Path, binding: Binding) -> bool:
+        """Copy a running peer's values into the binding's object, and return whether that succeeded in time. Blocks."""
+        with _budget.spending() as deadline:
+            if time.monotonic() >= deadline:
+                return False
+            if (effective := self._from_batch(binding) or self._ask(data_dir, socket, binding, deadline)) is not None:
+                _show(effective)
+            return effective is not None
+
+    def _from_batch(self, binding: Binding) -> EffectiveValues | None:
+        if (batch := self._batch) is None or time.monotonic() >= batch.expires_at:
+            self._batch = None
+        elif (puts := batch.puts_for(binding)) is not None and not (effective := _replay(binding, puts)).refused:
+            return effective
+        return None
+
+    def _ask(self, data_dir: Path, socket: Path, binding: Binding, deadline: float) -> EffectiveValues | None:
+        for path, is_last in self._candidates(data_dir, socket):
             if (left_s := deadline - time.monotonic()) <= 0:
                 break
-            # A process that does not greet its clients must leave time for the others.
+            effective = None
+            # A process that does not greet its clients must leave time for the others. One that stops in the middle of
+            # a line causes a ValueError.
             with (
-                contextlib.suppress(
-                    ReplikvError, OSError, ValueError
-                ),  # ValueError if it stops in the middle of a line
+                contextlib.suppress(ReplikvError, OSError, ValueError),
                 ControlClient(path, answer_s=left_s if is_last else left_s / 3, deadline=deadline) as peer,
             ):
-                _show(_effective_values(peer, binding))
-                _responsive[socket] = path
-                return True
-    return False
+                effective, self._responsive = _effective_values(peer, binding), path
+                self._read_ahead(peer, binding)
+            if effective is not None:
+                return effective
+        return None
 
-
-def _candidates(data_dir: Path, socket: Path, deadline: float) -> Iterator[tuple[Path, bool]]:
-    """Yield each socket, and whether it is the last. Workers answer while the host's peer moves to another process."""
-    if (previous := _responsive.pop(socket, None)) is not None:
-        yield previous, False
-    if time.monotonic() < deadline:
+    def _candidates(self, data_dir: Path, socket: Path) -> Iterator[tuple[Path, bool]]:
+        """Yield each socket, and whether it is the last. Workers answer while the host's peer changes processes."""
+        previous, self._responsive = self._responsive, None
+        if previous is not None:
+            yield previous, False
         paths = [socket, *worker_sockets(data_dir)]
         yield from ((path, path == paths[-1]) for path in paths)
+
+    def _read_ahead(self, peer: ControlClient, binding: Binding) -> None:
+        """Read a batch if the most recent objects share a prefix that ends in a separator."""
+        self._prefixes = prefixes = [*self._prefixes[1 - SINGLE_READS :], binding.prefix]
+        shared = re.sub(r"[^\W_]+\Z", "", os.path.commonprefix(prefixes))  # noqa: RUF071  # these are not paths
+        is_new = self._batch is None or not shared.startswith(self._batch.prefix)
+        if len(prefixes) == SINGLE_READS and shared and is_new:
+            puts = {put.key: put for put in _list(peer, prefix=shared, limit=BATCH_KEYS_MAX)}
+            self._batch = _Batch(shared, puts, time.monotonic() + BATCH_LIFETIME_S)
 
 
 def _effective_values(peer: ControlClient, binding: Binding) -> EffectiveValues:
@@ -121,16 +176,17 @@ def _versions_before(peer: ControlClient, put: _Put) -> list[_Put]:
 
 
 def _read(peer: ControlClient, keys: Iterable[str], **arguments: Any) -> list[_Put]:
-    """Return those of the keys that exist in the peer's replica, unmasked. This needs no quorum."""
+    """Return those of the keys that exist."""
     if not (wanted := set(keys)):
         return []
-    pages = peer.items("list", start=min(wanted), stop=max(wanted) + "\0", local=True, reveal=True, **arguments)
-    return [
-        _Put(one["mod_revision"], one["key"], encode_value(from_json(one["value"]), sys.maxsize), one["version"] == 1)
-        for page in pages
-        for one in page
-        if one["key"] in wanted
-    ]
+    return [put for put in _list(peer, start=min(wanted), stop=max(wanted) + "\0", **arguments) if put.key in wanted]
+
+
+def _list(peer: ControlClient, **arguments: Any) -> Iterator[_Put]:
+    """Yield a range of the peer's replica in order, unmasked. This needs no quorum."""
+    for one in chain.from_iterable(peer.items("list", local=True, reveal=True, **arguments)):
+        data = encode_value(from_json(one["value"]), sys.maxsize)
+        yield _Put(one["mod_revision"], one["key"], data, is_creation=one["version"] == 1)
 
 
 def _replay(binding: Binding, puts: list[_Put]) -> EffectiveValues:

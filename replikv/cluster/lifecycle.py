@@ -14,7 +14,7 @@ import trio
 
 from replikv.cluster.blocks import RunningBlock, Started, block_error
 from replikv.cluster.environment import is_sandboxed, jobs_variable
-from replikv.cluster.initial_values import load_initial_values
+from replikv.cluster.initial_values import InitialValues
 from replikv.cluster.runner import Runner
 from replikv.cluster.states import TRANSITIONS, Mode, State, Use
 from replikv.cluster.unstarted import Api, unstarted_error
@@ -90,6 +90,7 @@ class Lifecycle:
         self.mode = Mode.MEMBER
         """A connection becomes a member if the application keeps using it after ``connect``."""
         self._users: list[User] = []
+        self._initial_values = InitialValues()
         # The most recent run, which is None exactly in the states NEW and CANCELLED.
         self._run: _Run | None = None
         self.starts_on_first_use = False
@@ -339,7 +340,7 @@ class Lifecycle:
         if data_dir is None or socket is None or not self.runner.config.from_env or self.is_running:
             return False
         is_test = self.mode is Mode.ISOLATED or current_sandbox() is not None  # ``replikv check`` isolates, too
-        return not is_test and load_initial_values(data_dir, socket, binding)
+        return not is_test and self._initial_values.load(data_dir, socket, binding)
 
     # -- implicit starts -----------------------------------------------------------------------------------------------
 
@@ -433,6 +434,7 @@ class Lifecycle:
             self._move_to(State.NEW)
             raise ClusterClosedError("this cluster was shut down before it started")
         self.registrations.unstarted_warning.disarm()
+        self._initial_values = InitialValues()  # frees the values that were read ahead
         timeouts_s = [user.timeout_s for user in self._connections]
         if not (is_isolated := self.mode is Mode.ISOLATED):
             self.mode = Mode.CONNECTION if timeouts_s else Mode.MEMBER

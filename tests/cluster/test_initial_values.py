@@ -107,12 +107,26 @@ def test_an_invalid_value_gives_the_last_valid_one(application, server, caplog, 
     assert "shop/discount: Site rejects what is stored" in caplog.text
 
 
-def test_each_tenant_gets_its_own_values_and_only_those_of_live_fields(application, server):
-    server.store.update({f"tenants/{number}/discount": number for number in range(20)} | {"tenants/1/banner": "sale"})
+def test_each_tenant_gets_its_own_values_and_only_those_of_live_fields(application, server, monkeypatch):
+    """The later tenants come from a batch, which has an invalid value and lacks the last keys."""
+    monkeypatch.setattr(initial_values, "BATCH_KEYS_MAX", 30)
+    server.store.update({f"tenants/{number:02}/discount": number for number in range(1, 40)})
+    server.store.update({"tenants/01/banner": "sale", "tenants/20/banner": "sale", "tenants/21/discount": "invalid"})
     server.snapshot()
     command = application()
-    tenants = [command.bind(f"tenants/{number}/", Shop(), fields=["discount"]) for number in range(20)]
-    assert [Shop(number) for number in range(20)] == tenants
+    tenants = [command.bind(f"tenants/{number:02}/", Shop(), fields=["discount"]) for number in range(40)]
+    assert [Shop(number) for number in range(40)] == tenants
+    assert 15 == command.bind("shop/", Shop()).discount
+
+
+def test_many_tenants_do_not_need_a_request_each(application, server):
+    server.store.update({f"tenants/{number}/discount": number for number in range(40)})
+    server.snapshot()
+    command = application()
+    for number in range(initial_values.SINGLE_READS):
+        command.bind(f"tenants/{number}/", Shop())
+    server.close()
+    assert 39 == command.bind("tenants/39/", Shop()).discount
 
 
 def test_a_worker_answers_while_the_hosts_peer_has_no_socket(application, server):
