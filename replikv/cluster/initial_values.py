@@ -10,8 +10,6 @@ deleted in the meantime still gives the real default.
 
 import contextlib
 import math
-import os
-import re
 import sys
 import time
 from collections.abc import Iterable, Iterator
@@ -144,10 +142,13 @@ class InitialValues:
 
     def _read_ahead(self, peer: ControlClient, binding: Binding) -> None:
         """Read a batch if the most recent objects share a prefix that ends in a separator."""
-        self._prefixes = prefixes = [*self._prefixes[1 - SINGLE_READS :], binding.prefix]
-        shared = re.sub(r"[^\W_]+\Z", "", os.path.commonprefix(prefixes))  # noqa: RUF071  # these are not paths
-        is_new = self._batch is None or not shared.startswith(self._batch.prefix)
-        if len(prefixes) == SINGLE_READS and shared and is_new:
+        self._prefixes = prefixes = [*self._prefixes, binding.prefix]
+        if len(prefixes) < SINGLE_READS:
+            return
+        shared, self._prefixes = binding.prefix, []
+        while shared and (shared[-1].isalnum() or not all(each.startswith(shared) for each in prefixes)):
+            shared = shared[:-1]
+        if shared and (self._batch is None or not shared.startswith(self._batch.prefix)):
             puts = {put.key: put for put in _list(peer, prefix=shared, limit=BATCH_KEYS_MAX)}
             self._batch = _Batch(shared, puts, time.monotonic() + BATCH_LIFETIME_S)
 
