@@ -414,8 +414,22 @@ def test_the_restore_command_rolls_back_to_a_listed_backup(server, bucket, run):
     assert {"discount": "10"} == run(ONLY_AT_EXIT).started()
 
 
+def test_a_new_secret_needs_the_flag(server: Server, bucket: str, run: Run, monkeypatch) -> None:
+    monkeypatch.setenv("REPLIKV_SECRET", "the first cluster's secret")
+    program = run(ONLY_AT_EXIT)
+    program.started()
+    program.call("put", "discount", "10")
+    program.exit()
+    monkeypatch.setenv("REPLIKV_SECRET", "the second cluster's secret")
+    program = run(ONLY_AT_EXIT)
+    program.blocked("--allow-new-secret")
+    command = [sys.executable, "-m", "replikv", "restore", "--location", f"s3://{bucket}/shop", "--allow-new-secret"]
+    subprocess.run(command, env=os.environ | server.variables(bucket), check=True)
+    assert {"discount": "10"} == program.started()
+
+
 def test_old_generations_are_pruned(server: Server, bucket: str, run: Run) -> None:
-    program = run(OFTEN | {"backups_kept": 2})
+    program = run(OFTEN | {"backups_kept": 2, "backup_history_bytes_max": 1})
     program.started()
     seen: set[str] = set()
     for number in range(5):

@@ -19,13 +19,16 @@ def test_the_newest_backup_does_not_depend_on_clocks_or_other_files():
     assert ([later_clock, newest, claim], newest) == (found, newest_backup(found))
 
 
-def after_writing(backups, kept, names=()):
-    """Return the files that remain once each backup has been written, by a cluster that has labelled itself."""
+def after_writing(backups, kept, names=(), history_bytes=0):
+    """Return the files that remain once each backup has been written, by a cluster that has labelled itself.
+
+    Each file has 100 bytes.
+    """
     names = list(names)
     for written in backups:
-        listing = Listing(names, SHOP, written.origin)
+        listing = Listing(dict.fromkeys(names, 100), SHOP, written.origin)
         labels = [] if listing.has_label else [listing.label(written.epoch, written.position).name]
-        deleted = listing.obsolete(written, kept)
+        deleted = listing.obsolete(written, kept, history_bytes)
         names = [*(name for name in names if name not in deleted), *labels, written.name]
     return names
 
@@ -38,6 +41,32 @@ def test_backups_are_thinned_out_by_hours_and_days():
     assert ["05 23:50", *hourly, "07 23:30", "07 23:40", "07 23:50"] == [
         f"{each.created:%d %H:%M}" for each in generations_in(after_writing(backups, 3))
     ]
+
+
+def test_the_last_two_minutes_and_the_last_hour_are_kept_in_finer_steps_as_far_as_they_fit():
+    seconds = [*range(0, 3600, 30), *range(3600, 3780, 2)]
+    backups = [Generation(1, ONE, second + 1, START + timedelta(seconds=second)) for second in seconds]
+
+    def kept(names):
+        return [each.position - 1 for each in generations_in(names)]
+
+    names = after_writing(backups[-1:], 1, [each.name for each in backups[:-1]], 10**6)
+    minutes, steps = (
+        list(range(210, 3600, 60)),
+        [3658, *(s for ten in range(3660, 3780, 10) for s in (ten + 4, ten + 8))],
+    )
+    assert minutes + steps == kept(names)
+    assert [3570, 3764, 3768, 3774, 3778] == kept(after_writing(backups, 1, history_bytes=399))
+
+
+def test_displaced_backups_are_thinned_out_by_their_cluster_and_expire_except_for_its_last():
+    owner = [Generation(2, OTHER, hour + 1, START + timedelta(hours=hour)) for hour in range(48)]
+    displaced = [Generation(1, ONE, n + 1, START + timedelta(seconds=n), is_displaced=True) for n in range(20)]
+    names = after_writing(displaced, 3, after_writing(owner[:1], 3))
+    assert (owner[:1], displaced[-3:]) == (generations_in(names), generations_in(names, displaced=True))
+    assert owner[0] == Listing(names, SHOP, "2" * 32).to_restore()
+    assert displaced[-3:] == generations_in(after_writing(owner[1:25], 3, names), displaced=True)
+    assert displaced[-1:] == generations_in(after_writing(owner[1:], 3, names), displaced=True)
 
 
 def test_new_clusters_do_not_displace_older_backups():
@@ -57,7 +86,7 @@ def test_only_old_claims_and_abandoned_uploads_are_deleted_besides_backups():
     claim, newer = written._replace(position=0), written._replace(position=8)
     uploads = [f"{each.name}.0123abcd.tmp" for each in (staging[1], newer)]
     names = [*(each.name for each in (*staging, Label(1, OTHER, 1, STAGING, "label"), claim, newer)), *uploads]
-    assert [claim.name, uploads[0]] == Listing(names, SHOP, ONE).obsolete(written, 1)
+    assert [claim.name, uploads[0]] == Listing(names, SHOP, ONE).obsolete(written, 1, 0)
 
 
 def test_the_latest_cluster_of_each_name_owns_its_backups():
