@@ -46,6 +46,10 @@ SYSTEM_MARKERS = {
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
+# Many tests start a newcomer's programs outside the sandbox, which must run even if this suite is a service or a pod.
+os.environ.pop("SYSTEMD_EXEC_PID", None)
+os.environ.pop("KUBERNETES_SERVICE_HOST", None)
+
 # As in the simulator: with the default threshold, the collector takes 7% of the time of tests that run whole clusters.
 gc.set_threshold(20_000)
 

@@ -58,6 +58,7 @@ def _pairs(value: object) -> list[str] | dict[str, str]:
 
 OPTIONS: Final[Mapping[str, Callable[[object], Any]]] = {
     "address": _text,
+    "backup": _text,
     "data_dir": _text,
     "etcd": _text,
     "etcd_cert": _text,
@@ -71,6 +72,7 @@ OPTIONS: Final[Mapping[str, Callable[[object], Any]]] = {
     "listen": _text,
     "members": _pairs,
     "no_auth": _boolean,
+    "no_join": _boolean,
     "node_id": _text,
     "set": _pairs,
     "users": lambda users: users,  # the gateway validates them

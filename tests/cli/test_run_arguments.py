@@ -116,7 +116,7 @@ def test_a_stored_node_id_with_a_space_is_kept_and_members_must_be_omitted(tmp_p
         ("b", "b", "belongs to ' b'"),
         ("b", " b", "' b' is not among the members"),
     ):
-        assert 1 == main(["run", "--data-dir", directory, "--node-id", node_id, "--members", f"a={a}, b={b}"])
+        assert 1 == main(["run", "--data-dir", directory, "--node-id", node_id, f"--members=a={a}, b={b}", "--no-join"])
         assert reason in capsys.readouterr().err
     assert 1 == trio.run(run, None, lambda store: store.increment("key", 0))
 

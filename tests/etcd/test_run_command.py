@@ -102,7 +102,7 @@ def test_invalid_arguments_exit_with_1_and_an_explanation(arguments, expected, t
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("dir = 'a'", "unknown argument 'dir'; choose from address, data-dir"),
+        ("dir = 'a'", "unknown argument 'dir'; choose from address, backup, data-dir"),
         ("a", "is not valid TOML: "),
         ("data-dir = 'a'\netcd = '127.0.0.1:0'\n[users.ann]", "the user 'ann' needs a password"),
         ("data-dir = 'a'\netcd = '127.0.0.1:0'\netcd-cert = 'no.pem'", "cannot read the TLS certificate"),

@@ -56,7 +56,8 @@ def start_hosts(project, addresses, *, listen=False):
     for node, port in PORTS.items():
         entries = addresses | {node: "127.0.1.1"}
         (project.directory / f"hosts-{node}").write_text("".join(f"{ip} {name}\n" for name, ip in entries.items()))
-        variables = f"REPLIKV_NODE={node}" + (f" REPLIKV_LISTEN=0.0.0.0:{port}" if listen else "")
+        variables = f"REPLIKV_NODE={node} REPLIKV_DATA_DIR=.replikv/{node}"
+        variables += f" REPLIKV_LISTEN=0.0.0.0:{port}" if listen else ""
         script += 2 * [f"""{variables} unshare -m sh -c 'mount --bind hosts-{node} /etc/hosts; "$PYTHON" shop.py' &"""]
     command = ["unshare", "-rn", "sh", "-ec", "\n".join([*script, "wait"])]
     project.write(f"os.execvp('unshare', {command!r})", name="hosts.py")

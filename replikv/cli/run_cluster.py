@@ -1,0 +1,73 @@
+"""Creates the peer of ``replikv run`` from its arguments, the environment and the data directory, in that order."""
+
+import argparse
+import contextlib
+from pathlib import Path
+from typing import Any, Final
+
+from replikv.cli.run_members import read_members
+from replikv.cluster.cluster import Cluster
+from replikv.cluster.environment import variable, with_zone_from_env
+from replikv.errors import ConfigurationError, StorageError
+from replikv.project.directory import parse_path
+from replikv.settings import Settings
+from replikv.storage.filesystem import OsFileSystem
+from replikv.storage.meta import META_NAME, read_meta
+
+__all__ = ["FIRST_NODE_ID", "create_cluster"]
+
+FIRST_NODE_ID: Final = "a"
+"""The default node id in a single-member cluster."""
+
+
+def create_cluster(options: argparse.Namespace, settings: Settings) -> Cluster:
+    """Return the peer that the command describes. Raises ConfigurationError."""
+    arguments = {
+        "node_id": options.node_id,
+        "members": read_members(options.members) if options.members else None,
+        "address": options.address,
+        "listen": options.listen,
+        "join": False if options.no_join else options.join or None,
+        "data_dir": options.data_dir,
+        "backup": options.backup,
+        "settings": with_zone_from_env(settings),
+        "no_auth": options.no_auth,
+    }
+    named = parse_path(text) if (text := variable("DATA_DIR")) else None
+    if options.data_dir is None or (named is not None and named.resolve() == options.data_dir.resolve()):
+        return _from_env(arguments, named)
+    return _from_arguments(arguments)
+
+
+def _from_env(arguments: dict[str, Any], data_dir: Path | None) -> Cluster:
+    """Create the member that the variables describe. Unlike an application's, it may leave its identity to the disk."""
+
+    def is_set(*names: str) -> bool:
+        return any(arguments[name] or variable(name.upper().removesuffix("_ID")) for name in names)
+
+    if data_dir is not None:
+        identity = None
+        with contextlib.suppress(OSError, StorageError):  # reported when the peer opens the directory
+            identity = read_meta(OsFileSystem(), data_dir)
+        if identity is not None and not is_set("node_id"):
+            arguments["node_id"] = identity.node_id
+        if identity is not None and not is_set("address", "members"):
+            arguments["address"] = identity.address or None
+        if identity is None and not is_set("node_id", "members", "join") and not variable("ADDRESS"):
+            arguments["node_id"] = FIRST_NODE_ID
+    return Cluster.from_env(**arguments, workers=False)
+
+
+def _from_arguments(arguments: dict[str, Any]) -> Cluster:
+    """Create a peer that is separate from the member that the variables describe."""
+    if variable("BACKUP") and arguments["backup"] is None:
+        raise ConfigurationError(
+            "REPLIKV_BACKUP applies only to the peer in REPLIKV_DATA_DIR, because a peer in another directory could"
+            " take the location over; pass --backup LOCATION if this peer should use it, or unset the variable"
+        )
+    if arguments["join"] is None:
+        arguments["join"] = bool(arguments["members"])
+    is_alone = not arguments["members"] and not arguments["join"]
+    if arguments["node_id"] is None and is_alone and not (arguments["data_dir"] / META_NAME).exists():
+        arguments["node_id"] = FIRST_NODE_ID
+    return Cluster(**arguments)
