@@ -70,7 +70,7 @@ spec:
               value: /data/replikv
             - name: REPLIKV_EPHEMERAL # the directory disappears with the pod
               value: "true"
-            - name: REPLIKV_BACKUP # needs the s3 extra; a directory on a ReadWriteMany volume works too
+            - name: REPLIKV_BACKUP # required; needs the s3 extra, or use a directory on a ReadWriteMany volume
               value: s3://BUCKET/shop
             - name: REPLIKV_SECRET
               valueFrom: {secretKeyRef: {name: shop, key: secret}}
