@@ -10,6 +10,7 @@ __all__ = [
     "HISTORY_PREFIX",
     "LAST_VALID_PREFIX",
     "LIMITS_PREFIX",
+    "PRUNES_PREFIX",
     "RESERVED_END",
     "RESERVED_PREFIX",
     "hides_reserved",
@@ -40,6 +41,9 @@ DRAINS_PREFIX: Final = RESERVED_PREFIX + "drained/"
 
 LIMITS_PREFIX: Final = RESERVED_PREFIX + "limits/"
 """The prefix of rate limit windows (see ``limits.py``)."""
+
+PRUNES_PREFIX: Final = RESERVED_PREFIX + "pruned/1/"
+"""The prefix of the keys that order the imports which prune a prefix (see ``cli/importing/pruning.py``)."""
 
 
 def with_prefix(prefix: str, key: str) -> str:

@@ -139,10 +139,37 @@ def test_etcdctl_and_consul_dumps_can_be_imported() -> None:
     """Text values become strings, other values stay bytes, and keys with a lease are skipped."""
     expected = {"empty": "", "flags/dark-mode": "true", "flags/limit": "250", "motd": "Grüße", "raw": b"\xff\x00\x01"}
     assert expected | {"users/ann": '{"name": "Ann"}'} == read((DUMPS / "etcdctl.json").read_bytes())
-    assert expected | {"folder/": ""} == read((DUMPS / "consul.json").read_bytes())
+    assert expected == read((DUMPS / "consul.json").read_bytes())
     assert {} == read('{"header":{"cluster_id":1,"member_id":1,"revision":1,"raft_term":2}}')
     assert {"a": "b"} == read('[{"LockIndex": 0, "Key": "a", "Flags": 0, "Value": "Yg=="}]')
     assert {"header/cluster_id": 1} == read('{"header": {"cluster_id": 1}}', format="json")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        '[{"key": "a", "value": "aGVsbG8="}, {"key": "b", "value": ""}]',
+        '[{"Key": "a", "Value": "aGVs\\nbG8="}, {"Key": "b", "Value": null}]',
+        '[{"key": "a", "value": "aGVsbG8="}, {"key": "b"}, {"key": "folder/"}]',
+    ],
+)
+def test_a_list_of_pairs_that_could_be_for_consul_needs_a_format(text):
+    with pytest.raises(EncodingError, match=r"add --format consul .* or --format json"):
+        read(text)
+    assert {"a": "hello", "b": ""} == read(text, format="consul")
+
+
+def test_a_list_of_pairs_is_only_decoded_if_it_is_certainly_for_consul():
+    assert {"a": "aGk="} == read('[{"key": "a", "value": "aGk="}]', format="json")
+    assert {"a": "aGk=", "b": "hi!"} == read('[{"key": "a", "value": "aGk="}, {"key": "b", "value": "hi!"}]')
+    assert {"a": "aGk=", "b": 0} == read('[{"key": "a", "value": "aGk="}, {"key": "b", "value": 0}]')
+    assert {"a": "", "b/": None} == read('[{"key": "a", "value": ""}, {"key": "b/", "value": null}]')
+    assert {"a": "hi", "b/": "hi"} == read(
+        '[{"key": "a", "value": "aGk=", "flags": 0}, {"key": "b/", "value": "aGk="}]'
+    )
+    for text in '[{"key": "a", "vlaue": "aGk="}]', '[{"key": "a", "value": 0}]':
+        with pytest.raises(EncodingError, match=r'"value"|invalid base64'):
+            read(text, format="consul")
 
 
 def test_nested_objects_are_flattened_into_keys() -> None:
@@ -205,7 +232,7 @@ BOMB = "a0: &a0 {a: 1, b: 1}\n" + "".join(f"a{n}: &a{n} {{a: *a{n - 1}, b: *a{n 
         ("a.yaml", "a: 1\nb: [{c: 1, c: 2}]\n", "line 2: the name 'c' occurs twice"),
         ("a.yaml", "a:\n\tb: 1\n", "line 2: invalid YAML: tabs are not allowed for indentation"),
         ("a.yaml", "a: 1\nb:\u00a02\nc: 3\n", "line 3: invalid YAML: .*no-break space"),
-        ("a.yaml", "a: 1\n---\nb: 2\n", "line 2: invalid YAML: expected a single document"),
+        ("a.yaml", "a: 1\n---\nb: 2\n", "line 3: the file has several YAML documents"),
         (
             "a.yaml",
             "a: 1\nb: !!python/object/apply:os.getpid []\n",
@@ -261,11 +288,12 @@ def test_an_import_creates_a_new_cluster(tmp_path: Path, capsys: pytest.CaptureF
     assert 0 == main([*words, "--dry-run"])
     said = capsys.readouterr()
     assert 'new      flags/limit: "250"\n' in said.out
-    assert "nothing was changed: 6 new, 0 changed, 0 unchanged\n" in said.out
+    assert "nothing was changed: 5 new, 0 changed, 0 unchanged\n" in said.out
     assert "the flags of 1 key were left out" in said.err
+    assert "1 folder key was left out" in said.err
     assert [] == list(tmp_path.iterdir())
     assert 0 == main(words)
-    assert "6 keys at revision 1000000000" in capsys.readouterr().out
+    assert "5 keys at revision 1000000000" in capsys.readouterr().out
     assert 1 == main([*words, "--dry-run"])
     assert "belongs to 'a' of cluster" in capsys.readouterr().err
 

@@ -262,7 +262,7 @@ async def test_an_empty_queue_in_the_file_does_not_rewind_a_producer(running, tm
 
     def import_beside_producer():
         with ControlClient(tmp_path / "live" / "control.sock") as peer:
-            live = LiveState(peer, items, (), (), is_export=True)
+            live = LiveState(peer, items, (), {}, is_export=True)
             trio.from_thread.run(queue.put_many, range(produced))
             write(peer, items, {}, peer.call("limits"), live)
 
@@ -278,7 +278,7 @@ async def test_an_import_stops_if_a_producer_starts_to_use_the_queue(running, tm
 
     def import_beside_producer():
         with ControlClient(tmp_path / "live" / "control.sock") as peer:
-            live = LiveState(peer, items, (), (), is_export=True)
+            live = LiveState(peer, items, (), {}, is_export=True)
             trio.from_thread.run(queue.put, "produced")
             write(peer, items, {}, peer.call("limits"), live)
 
@@ -369,22 +369,61 @@ async def test_the_last_valid_value_of_a_bound_setting_is_not_imported(running, 
         assert "0 new" in await load('{"_replikv/last-right/shop/discount": 50}')
 
 
-async def test_rewound_counters_and_changed_lifetimes_are_reported(running, export, load):
+@pytest.mark.parametrize(
+    ("in_file", "current", "expected"),
+    [(1, 5, 5), (9, 5, 9), (9, None, 9), (-1, -5, -5), (-9, -5, -9), (-9, 5, 5), (0, 5, 5), (-9, 0, -9)],
+)
+async def test_an_export_never_moves_a_counter_back(running, export, load, in_file, current, expected):
     async with running() as cluster:
-        store, orders = cluster.store, Counter(cluster.store, "orders")
-        await orders.increment()
+        orders = Counter(cluster.store.scoped("shop/"), "orders")
+        await orders.increment(in_file)
+        text = await export(cluster)
+        await orders.reset()
+        if current is not None:
+            await orders.increment(current)
+        for options in ["--dry-run"], []:
+            is_skipped = "skipped  counter 'orders' in scope 'shop/'" in await load(text, *options)
+            assert (expected != in_file) == is_skipped
+        assert expected == await orders.get()
+        await load(json.dumps({"shop/counters/orders": in_file}))
+        assert in_file == await orders.get()
+
+
+async def test_a_counter_that_overtakes_the_file_during_the_import_keeps_its_value(running, tmp_path):
+    items = {f"counters/{number}": encode_value(3, 100) for number in range(20)}
+
+    def import_beside_application():
+        with ControlClient(tmp_path / "live" / "control.sock") as peer:
+            live, limits, call = LiveState(peer, items, (), {}, is_export=True), peer.call("limits"), peer.call
+            steps = [10, 1]
+
+            def call_after_an_increment(name, **arguments):
+                if name == "update" and steps and "counters/7" in arguments["values"]:
+                    trio.from_thread.run(busy.increment, steps.pop())
+                return call(name, **arguments)
+
+            peer.call = call_after_an_increment
+            write(peer, items, {}, limits | {"operations_per_command_max": 16}, live)
+
+    async with running() as cluster:
+        busy = Counter(cluster.store, "7")
+        await trio.to_thread.run_sync(import_beside_application)
+        assert dict.fromkeys(items, 3) | {"counters/7": 11} == dict(cluster.store.items())
+
+
+async def test_changed_lifetimes_are_reported(running, export, load):
+    async with running() as cluster:
+        store = cluster.store
         await store.put("discount", 0)
         await store.put("ban", True, ttl_s=3600)
         text = await export(cluster)
-        await orders.increment(4)
         await store.put("discount", 10, ttl_s=3600)
         await store.put("ban", True)
         for options in (["--dry-run"], []):
             output = await load(text, *options)
-            assert "counters/orders goes back from 5 to 1" in output
             assert "permanent in the file: discount" in output
             assert "have a TTL in the file: ban" in output
-        assert (1, None) == (orders.local, store.entry("discount").lease)
+        assert store.entry("discount").lease is None
         assert store.entry("ban").lease
 
 

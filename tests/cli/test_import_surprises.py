@@ -198,10 +198,14 @@ def test_a_kept_key_that_keeps_an_optional_section_switched_on_is_named(cluster,
     assert "keeps s/mail/password, s/mail/port;" in line
 
 
-def test_outside_a_bound_prefix_any_mapping_is_accepted(cluster, load):
+def test_a_failed_download_prunes_nothing_outside_a_bound_prefix(cluster, load):
     cluster.store["s/a"] = 1
-    load("404: Not Found", "--prune")
-    assert {"404": "Not Found"} == stored(cluster)
+    for options in ("--prune",), ("--prune", "--dry-run"):
+        assert "would delete s/a; if this is the right file" in load("404: Not Found", *options, code=1)
+    assert {"a": 1} == stored(cluster)
+    load("b: 2")
+    load("b: 2", "--prune")
+    assert {"b": 2} == stored(cluster)
 
 
 # -- dict settings -----------------------------------------------------------------------------------------------------

@@ -36,6 +36,11 @@ def read_json(content: bytes, *, stays_whole: StaysWhole, kind: str | None = Non
         return read_etcd(text, data, explicit=kind is not None)
     if kind == "consul" or (kind is None and _is_consul(data)):
         return read_consul(text, data)
+    if kind is None and _may_be_consul(data):
+        raise EncodingError(
+            "every value is valid Base64, as in a file for Consul; add --format consul to decode the values, or"
+            " --format json to store them as they are"
+        )
     if type(data) not in (dict, list):
         raise EncodingError("line 1: expected an object, such as {" + '"name": "value"}')
 
@@ -59,9 +64,26 @@ def _is_etcd(data: Any) -> bool:
 
 
 def _is_consul(data: Any) -> bool:
-    if type(data) is not list or not _objects(data):
+    found = _consul_entries(data)
+    return found is not None and (not found or any("flags" in each for each in found))
+
+
+def _may_be_consul(data: Any) -> bool:
+    """Return whether a list of pairs could also be a handwritten file for Consul, which needs no flags."""
+    values = [each.get("value") for each in _consul_entries(data) or ()]
+    try:
+        return any([*map(_decoded, values)])
+    except TypeError, ValueError:
         return False
-    return all({"key", "flags", "value"} <= {name.lower() for name in each} for each in data)
+
+
+def _consul_entries(data: Any) -> list[dict[str, Any]] | None:
+    """Return the elements with their names in lower case, or None if this is not a list that Consul would import."""
+    if type(data) is not list or not _objects(data):
+        return None
+    found = [{name.lower(): value for name, value in each.items()} for each in data]
+    is_valid = all("key" in each and ("value" in each or each.keys() <= {"key", "flags"}) for each in found)
+    return found if is_valid else None
 
 
 def _objects(data: list[Any]) -> bool:
@@ -103,19 +125,22 @@ def read_etcd(text: str, data: Any, *, explicit: bool) -> Document:
 
 
 def read_consul(text: str, data: Any) -> Document:
-    """Read the output of ``consul kv export``, or Consul's response to ``GET /v1/kv/?recurse``."""
-    if not _is_consul(data):
-        raise EncodingError(
-            'this is not the output of "consul kv export": each element must have "key", "flags" and "value"'
-        )
-    found = [{name.lower(): value for name, value in each.items()} for each in data]
-    entries = [
-        DocumentEntry(_text(text, each["key"], (index,)), _value(text, each["value"], (index,)), index)
+    """Read a file for ``consul kv import``, or Consul's response to ``GET /v1/kv/?recurse``.
+
+    Consul's web UI creates an empty key for each folder, whose name ends with a slash. Those are left out.
+    """
+    if (found := _consul_entries(data)) is None:
+        raise EncodingError('this is not in the format of "consul kv export": each element must have "key" and "value"')
+    read = [
+        DocumentEntry(_text(text, each["key"], (index,)), _value(text, each.get("value"), (index,)), index)
         for index, each in enumerate(found)
     ]
+    entries = [entry for entry in read if entry.value or not entry.key.endswith("/")]
     document = Document(entries, lambda index: _line_of(text, (index,)))
-    if flags := sum(bool(each["flags"]) for each in found):
+    if flags := sum(bool(each.get("flags")) for each in found):
         document.notes.append(f"the flags of {flags} {'key' if flags == 1 else 'keys'} were left out")
+    if folders := len(read) - len(entries):
+        document.notes.append(f"{folders} folder {'key was' if folders == 1 else 'keys were'} left out")
     return document
 
 
@@ -142,13 +167,15 @@ def _key(text: str, encoded: Any, path: Path) -> str:
     return key
 
 
-def _value(text: str, encoded: Any, path: Path) -> str | bytes:
-    """Decode a base64 value, returning text if it is valid UTF-8, as the etcd gateway does.
+def _decoded(encoded: Any) -> bytes:
+    """Decode Base64 as etcd and Consul do, which ignore line breaks. An empty value may be null."""
+    return b"" if encoded is None else base64.b64decode(encoded, validate=True, ignorechars=b"\r\n")
 
-    Empty values are omitted or null in the file.
-    """
+
+def _value(text: str, encoded: Any, path: Path) -> str | bytes:
+    """Decode a base64 value, returning text if it is valid UTF-8, as the etcd gateway does."""
     try:
-        data = base64.b64decode(encoded or "", validate=True)
+        data = _decoded(encoded)
     except (TypeError, ValueError) as exc:
         raise EncodingError(
             at_line(_line_of(text, path), "invalid base64; if you edited the file, encode your changes")

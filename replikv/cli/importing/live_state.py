@@ -1,4 +1,4 @@
-"""Keeps an import from rewinding the jobs and queues of a running cluster.
+"""Keeps an import from rewinding the jobs, queues and counters of a running cluster.
 
 The keys of a job or queue are consistent only with each other, so they are imported together or skipped together.
 
@@ -6,9 +6,10 @@ A queue's counter is written before its items, and only if it has not changed, s
 numbers. A marker exists until the import is complete, so that the remains of an interrupted import are not mistaken for
 the cluster's own queue. The marker is under the queue's prefix, so a purge deletes it together with those remains.
 
-An integer at ``queues/NAME/number`` is taken for a queue's counter, so it is written separately from the other keys,
-and an export can raise it but not lower it. However, the counter of an empty queue is restored like any other key if
-its scope ends in a letter, digit or underscore.
+In an export, an integer at ``counters/NAME`` is taken for a ``Counter``, and one at ``queues/NAME/number`` for a
+queue's counter. Each is written separately from the other keys, and only if that moves it away from zero, so that it
+hands out no number twice. However, a ``Counter`` is restored like any other key if its scope ends in a letter, and so
+is the counter of an empty queue if its scope ends in a letter, digit or underscore.
 """
 
 import contextlib
@@ -17,19 +18,17 @@ import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
+from replikv.cli.importing.counters import advances, counter_label
 from replikv.control.client import ControlClient
 from replikv.errors import ReplikvError
 from replikv.jobs.state import PREFIX, JobKeys, JobState
-from replikv.machine.json_values import from_json, to_json
+from replikv.machine.json_values import from_json
 from replikv.machine.values import decode_value
 
 __all__ = ["LiveState", "is_marker", "is_queue_state"]
 
 MARKER: Final = "replikv-import"
 """The marker's name under a queue's prefix. Its value is the highest number that the import has reserved."""
-
-CONFLICTS_MAX: Final = 20
-"""How often to try to raise a counter that producers keep incrementing."""
 
 _QUEUE_KEY: Final = re.compile(
     r"(.*)queues/([^/]+)/(?:number|(?:items|claims|deliveries|dead|failures)/[0-9]{20})", re.DOTALL
@@ -73,10 +72,11 @@ def _owner_of(key: str) -> _Owner | None:
 
 
 class LiveState:
-    """Decides which of a file's jobs and queues to import.
+    """Decides which of a file's jobs, queues and counters to import.
 
-    ``same`` and ``changed`` are the file's keys that exist in the cluster, with an equal or a different value.
-    ``settings`` are the keys of bound fields, which belong to no queue, whatever their names.
+    ``same`` are the file's keys that have an equal value in the cluster, and ``changed`` has the cluster's values of
+    those that differ. ``settings`` are the keys of bound fields, which belong to no recipe, whatever their names.
+    ``expiring`` are the keys that have a TTL in the file, which a ``Counter`` never has.
     """
 
     def __init__(
@@ -84,27 +84,33 @@ class LiveState:
         peer: ControlClient,
         items: Mapping[str, bytes],
         same: Collection[str],
-        changed: Collection[str],
+        changed: Mapping[str, Any],
         *,
         is_export: bool,
         settings: Collection[str] = (),
+        expiring: Collection[str] = (),
     ) -> None:
         self._peer, self._items, self._same, self._changed, self._is_export = peer, items, same, changed, is_export
         self.settings = settings
         self._reservations: dict[_Owner, _Reservation] = {}
-        self._raised: dict[str, int] = {}  # the counters of queues that are empty in the file
+        self.advanced: dict[str, int] = {}
+        """The counters that are further along in the file, including those of queues that are empty there."""
         self.skipped: dict[str, list[str]] = {}
-        """Maps a description of each job or queue that the cluster keeps to the keys that must not be written."""
+        """Maps a description of each job, queue or counter that the cluster keeps to the keys not to write."""
         owners: dict[_Owner, list[str]] = {}
         for key in items:
-            if key not in settings and (owner := _owner_of(key)):
+            if key in settings:
+                continue
+            if owner := _owner_of(key):
                 owners.setdefault(owner, []).append(key)
+            elif is_export and key not in same and key not in expiring and (label := counter_label(key)):
+                self._plan_counter(label, key)
         for owner, keys in owners.items():
             if owner.prefix.startswith(PREFIX):
                 self._plan_job(owner, keys)
             else:
                 self._plan_queue(owner, keys)
-        self.counters = {queue.prefix + "number" for queue in self._reservations} | self._raised.keys()
+        self.reserved = {queue.prefix + "number" for queue in self._reservations}
         """The keys that :meth:`reserving_numbers` writes, and the caller must not."""
 
     def _skip(self, label: str, keys: list[str]) -> None:
@@ -113,6 +119,14 @@ class LiveState:
 
     def _value_in_file(self, key: str) -> Any:
         return decode_value(self._items[key]) if key in self._items else None
+
+    def _plan_counter(self, label: str, key: str) -> None:
+        if type(in_file := self._value_in_file(key)) is not int:
+            return
+        if advances(self._changed.get(key), in_file):
+            self.advanced[key] = in_file
+        else:
+            self._skip(label, [key])
 
     def _plan_job(self, job: _Owner, keys: list[str]) -> None:
         name = JobKeys(JobKeys.job_of(job.prefix)).state
@@ -151,8 +165,8 @@ class LiveState:
         ends_another_word = re.search(r"\wqueues/[^/]+/\Z", queue.prefix)
         if not self._is_export or (ends_another_word and not self._has_own_items(queue)):
             return
-        if type(in_file) is int and (counter is None or in_file > counter):
-            self._raised[name] = in_file
+        if type(in_file) is int and advances(counter, in_file):
+            self.advanced[name] = in_file
         elif counter is not None:
             self._skip(queue.label, [name])
 
@@ -185,15 +199,3 @@ class LiveState:
         yield
         for queue in self._reservations:
             call("delete", key=queue.prefix + MARKER)
-        for name, number in self._raised.items():  # last, so that a rejected batch leaves these unchanged too
-            self._raise_counter(name, number)
-
-    def _raise_counter(self, name: str, number: int) -> None:
-        """Set a counter, unless producers have taken it past that number in the meantime."""
-        for _ in range(CONFLICTS_MAX):
-            entry = self._peer.call("get", key=name) or {"value": None, "mod_revision": 0}
-            if type(entry["value"]) is int and entry["value"] >= number:
-                return
-            if self._peer.call("put", key=name, value=to_json(number), if_revision=entry["mod_revision"]) is not None:
-                return
-        raise ReplikvError(f"{name!r} keeps changing, so stop the queue's producers")

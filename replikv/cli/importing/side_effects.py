@@ -1,36 +1,18 @@
 """Warnings about changes that are easy to overlook when a file is imported into a running cluster."""
 
-import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Final
 
 from replikv.cli.importing.bound_fields import BoundFields, parents_of
-from replikv.cli.importing.running import Difference, entries_of
+from replikv.cli.importing.listing import entries_of
+from replikv.cli.importing.running import Difference
 from replikv.control.client import ControlClient
 from replikv.introspection.conversion import structured
 from replikv.machine.json_values import from_json
-from replikv.machine.values import decode_value
 
-__all__ = ["changed_lifetimes", "ended_overrides", "examples", "overridden_entries", "rewound_counters"]
+__all__ = ["changed_lifetimes", "ended_overrides", "examples", "overridden_entries"]
 
 EXAMPLES_MAX: Final = 5
-
-_COUNTER: Final = re.compile(r"(?<![A-Za-z])counters/[^/]+\Z")
-
-
-def rewound_counters(difference: Difference, items: Mapping[str, bytes]) -> Iterator[str]:
-    """Yield a warning for each counter that moves toward zero.
-
-    A counter is still imported, because it looks like any other integer that an operator may want back.
-    """
-    for key, now in difference.changed.items():
-        if type(now) is int and _COUNTER.search(key):
-            then = decode_value(items[key])
-            if type(then) is int and abs(then) < abs(now) < 2**64:
-                yield (
-                    f"{key} goes back from {now} to {then}; if it hands out unique numbers, they will repeat unless"
-                    f" you increment it by {now - then}"
-                )
 
 
 def ended_overrides(

@@ -78,9 +78,14 @@ def _entries(kind: type[SafeLoader], data: bytes, flatten: bool, stays_whole: St
     line: int | None = None
     try:
         loader = kind(data)
-        root = loader.get_single_node()
-        if root is None:
+        if not loader.check_node():
             return
+        root = loader.get_node()
+        if loader.check_node():
+            raise EncodingError(
+                f"line {_line(loader.get_node())}: the file has several YAML documents, and the second"
+                " starts here; merge them into one, or import each from a file of its own"
+            )
         if not isinstance(root, MappingNode):
             raise EncodingError(f"line {_line(root)}: expected a mapping, such as 'name: value'")
         _check_names(root)
