@@ -181,18 +181,22 @@ def report(what: str, restored: Restored) -> str:
     if others:
         steps += [
             f"Restore the same backup for {others}, with the same --members, and start them the same way.",
-            "No leader can be elected until a majority of the voters is running.",
+            f"The cluster accepts writes once a majority of the members is running, including {min(members)}.",
         ]
     elif restored.address:
         steps += [f"Other peers join with node_id, address, an empty data_dir, and join=[{restored.address!r}]."]
     else:
         steps += ["Other peers can join only if this one has an address. To set one, start it with address=."]
-    steps += [f"Revisions continue at {restored.revision + 1}. Watching from an older revision raises CompactedError."]
+    if node_id in restored.members.voters:
+        continued, at = f"at {restored.revision + 1}", f" at revision {restored.revision}"
+    else:
+        continued, at = f"from those of {min(members)}", ""
+    steps += [f"Revisions continue {continued}. Watching from an older revision raises CompactedError."]
     return f"""\
 {what}
     cluster     {restored.cluster_id}
     voters      {", ".join(f"{name} at {one.address or 'no address'}" for name, one in sorted(members.items()))}
-    map         {restored.keys} keys at revision {restored.revision}{f"; {leased_keys_note(leased)}" if leased else ""}
+    map         {restored.keys} keys{at}{f"; {leased_keys_note(leased)}" if leased else ""}
 
 NEXT
 {bullet_list(steps)}"""

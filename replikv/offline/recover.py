@@ -50,7 +50,8 @@ from replikv.machine.base import StateMachine
 from replikv.machine.custom import raising_original
 from replikv.machine.envelope import unpack_commands
 from replikv.machine.opaque import OpaqueMachine
-from replikv.machine.replica import NUMBERS_LEFT_OUT, Replica
+from replikv.machine.replica import Replica
+from replikv.offline.revisions import revisions_to_skip
 from replikv.raft.changer import apply_change
 from replikv.raft.entries import Entry, EntryKind, SnapshotMetadata
 from replikv.raft.errors import InvalidChangeError
@@ -64,7 +65,6 @@ from replikv.storage.meta import META_NAME
 from replikv.storage.system_calls import user_id
 
 __all__ = [
-    "NUMBERS_LEFT_OUT",
     "OpaqueMachine",
     "Recovered",
     "Recovery",
@@ -134,7 +134,7 @@ def recover(
     the lost peers acknowledged but this peer never received are lost. The old directory is kept under a different name.
 
     Every entry in the survivor's log is kept, even if it is not known to be committed. Sessions are kept too, so those
-    commands are never applied twice. The map's history is dropped and revisions skip ahead by a billion, so reading or
+    commands are never applied twice. The map's history is dropped and revisions skip far ahead, so reading or
     watching from an old revision raises CompactedError. Keys keep their ``mod_revision``, so a conditional ``replace``
     still works. The new cluster has a new id, and cannot write to a backup location that holds the old one's files.
 
@@ -228,7 +228,7 @@ class Recovery:
         discard_leftovers(self._filesystem, self._directory)
         stamp = datetime.now(UTC).strftime("%Y%m%dT%H%M%S.%fZ")
         replacement = Replacement(self._filesystem, self._directory, stamp)
-        self._replica.advance(NUMBERS_LEFT_OUT)
+        self._replica.advance(revisions_to_skip(self._replica.keyspace.revision))
         try:
             self._write(replacement.new)
         except ReplikvError:

@@ -5,7 +5,7 @@ The new cluster cannot be mistaken for the old one, which may still be running:
 1.  It has a different id, so it rejects the old cluster's peers. A single-node cluster is given a random id. If there
     are several initial members, each one derives the id from the state and the member list, so peers that were restored
     from different backups reject each other.
-2.  Revisions and positions jump far enough ahead that none is reused (``NUMBERS_LEFT_OUT``). A watch from one of the
+2.  Revisions and positions jump far enough ahead that none is reused (``revisions.py``). A watch from one of the
     old cluster's revisions fails with CompactedError.
 3.  Sessions are dropped. An existing token refers to a command in the old cluster, and the new cluster could tell only
     whether that command is in the backup, not whether the old cluster applied it. The new cluster therefore reports the
@@ -15,8 +15,11 @@ Leases are kept. A key that was written with ``ttl_s`` gets the time that it had
 minute. Any other lease starts again with its full TTL, because it may have been renewed since the backup. So does the
 lease of a ``ttl_s`` key if you have used its ID, for example to renew it.
 
-All initial members start with the same snapshot at index 1 and term 1, and with no vote. Apart from the state, this is
-the same as a normal bootstrap. All functions are blocking and need no event loop.
+The new revisions depend on the clock, so one member has to choose them: the one whose name sorts first. It starts as
+the only voter, at a higher log index than the others, and sends them its state. As after a restore from a backup
+location, the cluster accepts writes once a majority has that state (``peer/membership/restoring.py``).
+
+All functions are blocking and need no event loop.
 """
 
 import contextlib
@@ -32,12 +35,14 @@ from replikv.machine.cluster_settings import OLDEST_VERSION, Versions
 from replikv.machine.jsonlines import ExportReader, count_exported, count_leased, export_lines
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.record import pack_record
-from replikv.machine.replica import Replica
+from replikv.machine.replica import NUMBERS_LEFT_OUT, Replica
 from replikv.offline.expiring import expiring_keys
-from replikv.offline.recover import NUMBERS_LEFT_OUT, OpaqueMachine, replay
+from replikv.offline.recover import OpaqueMachine, replay
+from replikv.offline.revisions import revisions_to_skip
 from replikv.peer.membership.admission import cluster_id_of
+from replikv.peer.membership.restoring import restoring_attributes
 from replikv.raft.entries import SnapshotMetadata
-from replikv.raft.membership import Membership
+from replikv.raft.membership import MemberRecord, Membership
 from replikv.settings import Settings
 from replikv.storage.backups import Backup, BackupReader
 from replikv.storage.base import Identity
@@ -50,7 +55,6 @@ __all__ = [
     "MapItems",
     "OpaqueMachine",
     "Restored",
-    "begin_cluster",
     "check_backup",
     "check_new",
     "export_map",
@@ -75,8 +79,10 @@ class Restored:
     node_id: str
     address: str
     members: Membership
+    """The initial members. The only voter promotes the others when they connect."""
     revision: int
-    """The current revision, which is also the oldest one that can be read or watched from."""
+    """The current revision, which is also the oldest one that can be read or watched from. The other members adopt the
+    voter's revision."""
     keys: int
     leased_keys_left_out: int = 0
     """The number of keys that an import skipped because the file gives them a lease, but not the time left."""
@@ -95,9 +101,10 @@ def restore(
     """Create a new cluster from a backup, and write the data directory for one of its peers.
 
     The whole backup is read and verified before anything is written. To start with several voters, restore the same
-    file on each host, with the same ``members``. Then start each peer with ``Cluster(data_dir=directory)``. Additional
-    peers can join with an empty directory and ``join=``. If the call is interrupted, simply repeat it, since an
-    incomplete directory is treated as empty. When run as root, the new files belong to the directory's owner.
+    file on each host, with the same ``members``. Then start each peer with ``Cluster(data_dir=directory)``. The cluster
+    accepts writes once a majority is running that includes the member whose name sorts first. Additional peers can join
+    with an empty directory and ``join=``. If the call is interrupted, simply repeat it, since an incomplete directory
+    is treated as empty. When run as root, the new files belong to the directory's owner.
 
     Args:
         backup: the backup file.
@@ -115,11 +122,11 @@ def restore(
         DataDirInUseError: a running peer is using the directory.
         StorageError: the disk failed or is full.
     """
-    _, replica = read_backup(backup)
+    metadata, replica = read_backup(backup)
     replica.sessions.table.clear()
-    replica.advance(NUMBERS_LEFT_OUT)
-    return begin_cluster(
-        replica, directory, node_id, members=members, listen=listen, cluster_name=cluster_name, settings=settings
+    skipped = revisions_to_skip(replica.keyspace.revision, metadata.created)
+    return _begin_cluster(
+        replica, skipped, directory, node_id, members=members, listen=listen, name=cluster_name, settings=settings
     )
 
 
@@ -144,17 +151,18 @@ def check_backup(path: str | os.PathLike[str]) -> Backup:
     return read_backup(path)[0]
 
 
-def begin_cluster(
+def _begin_cluster(
     replica: Replica,
+    skipped: int,
     directory: str | os.PathLike[str],
     node_id: str,
     *,
     members: Mapping[str, str] | None = None,
     listen: str | None = None,
-    cluster_name: str = "",
+    name: str = "",
     settings: Settings | None = None,
 ) -> Restored:
-    """Create a new cluster from the replica's state. See :func:`restore` for the other arguments."""
+    """Create a new cluster from the replica's state, advanced by ``skipped``. See :func:`restore` for the rest."""
     path = Path(directory).absolute()
     members = {node_id: ""} if members is None else dict(members)
     _check_members(node_id, members)
@@ -162,9 +170,10 @@ def begin_cluster(
     if len(members) == 1:
         cluster_id = uuid.uuid4().hex
     else:
-        initial_members = [f"{name}={members[name]}" for name in sorted(members)]
-        cluster_id = cluster_id_of(["restored", replica.digest().hex(), *initial_members], cluster_name)
-    snapshot = SnapshotMetadata(_FIRST_INDEX, _FIRST_TERM, Membership.of_voters(members))
+        initial_members = [f"{each}={members[each]}" for each in sorted(members)]
+        cluster_id = cluster_id_of(["restored by the clock", replica.digest().hex(), *initial_members], name)
+    replica.advance(skipped if node_id == min(members) else NUMBERS_LEFT_OUT)
+    snapshot = _first_snapshot(node_id, members, skipped)
     settings = settings if settings is not None else Settings()
     _check_empty(path)
     with (
@@ -190,6 +199,18 @@ def begin_cluster(
         revision=replica.keyspace.revision,
         keys=len(replica.keyspace),
     )
+
+
+def _first_snapshot(node_id: str, members: Mapping[str, str], skipped: int) -> SnapshotMetadata:
+    """Return the metadata of the snapshot that this member's log starts with."""
+    initial, voter = Membership.of_voters(members), min(members)
+    if len(members) == 1:
+        return SnapshotMetadata(_FIRST_INDEX, _FIRST_TERM, initial)
+    record = MemberRecord(members[voter], attributes=restoring_attributes(initial, Settings()))
+    roles = Membership(voters=frozenset({voter}), learners=initial.voters - {voter})
+    # An index must identify a state, even if the voter is restored again before the others have recorded its directory.
+    index = _FIRST_INDEX + (skipped if node_id == voter else 0)
+    return SnapshotMetadata(index, _FIRST_TERM, roles.with_records({**initial.members, voter: record}))
 
 
 def _check_members(node_id: str, members: Mapping[str, str]) -> None:
@@ -348,10 +369,10 @@ def import_map(
 ) -> Restored:
     """Create a new cluster from exported lines, and write its only voter's data to ``directory``.
 
-    All lines are read and validated before anything is written. All keys are given the same revision, a billion above
-    the header's ``revision``, if it has one. The header's ``keys``, if present, must match the number of keys. Its
-    other fields, and each key's revisions and version, are informational. An ``$int`` is hexadecimal with a ``0x``
-    prefix, and decimal without one.
+    All lines are read and validated before anything is written. All keys are given the same revision: as after a
+    restore if the header has a ``revision``, and otherwise one billion. The header's ``keys``, if present, must match
+    the number of keys. Its other fields, and each key's revisions and version, are informational. An ``$int`` is
+    hexadecimal with a ``0x`` prefix, and decimal without one.
 
     A key that was exported with its TTL gets that TTL, counted from the start of the new cluster. Other leased keys,
     which exports from earlier releases include, are skipped and counted in the result. To import one as an ordinary
@@ -378,16 +399,20 @@ def import_items(
 ) -> Restored:
     """Like :func:`import_map`, but read the items from any source."""
     replica = Replica()
-    if read.revision + NUMBERS_LEFT_OUT >= 2**63:
+    saved = read.created if isinstance(read, ExportReader) else None
+    first = read.revision + revisions_to_skip(read.revision, saved) if read.revision else NUMBERS_LEFT_OUT
+    if first >= 2**63:
         raise EncodingError(f"revision {read.revision} is too high: it leaves no revisions for the new cluster")
 
     replica.cluster_settings.versions = Versions(OLDEST_VERSION, 0)
-    replica.advance(read.revision + NUMBERS_LEFT_OUT)
+    replica.advance(first)
     keyspace = replica.keyspace
     revision = keyspace.revision
     values = dict(read.items())
     leases = {key: replica.map.leases.grant_for_key(ttl_ms) for key, ttl_ms in ttls_of(read).items()}
     if keys := sorted(values):
         keyspace.load(keys, [pack_record(values.pop(key), revision, revision, 1, leases.get(key, 0)) for key in keys])
-    restored = begin_cluster(replica, directory, node_id, members={node_id: address}, listen=listen, settings=settings)
+    restored = _begin_cluster(
+        replica, 0, directory, node_id, members={node_id: address}, listen=listen, settings=settings
+    )
     return dataclasses.replace(restored, leased_keys_left_out=read.leased)

@@ -26,9 +26,9 @@ from replikv import (
 )
 from replikv.machine import commands
 from replikv.machine.envelope import CommandKind, Envelope, ResultStatus, pack_commands
-from replikv.machine.replica import Replica
+from replikv.machine.replica import NUMBERS_LEFT_OUT, Replica
 from replikv.machine.values import encode_value
-from replikv.offline.recover import NUMBERS_LEFT_OUT, Recovery, recover
+from replikv.offline.recover import Recovery, recover
 from replikv.raft.entries import Entry, EntryKind, HardState, SnapshotMetadata
 from replikv.raft.membership import ChangeKind, MemberChange, MemberRecord, Membership, MembershipChange
 from replikv.raft.stable import Write
@@ -177,7 +177,7 @@ async def test_revisions_jump_ahead_and_old_watches_fail(root: Path) -> None:
     old = recovered.survivor.revision
     async with reopen(root / "a") as cluster:
         store = cluster.store
-        assert old + NUMBERS_LEFT_OUT == recovered.revision == store.revision
+        assert old + NUMBERS_LEFT_OUT < recovered.revision == store.revision
         assert old == store.entry("tail").mod_revision
         assert await store.replace("tail", "replaced", revision=old)
         assert recovered.revision + 1 == store.revision
@@ -572,7 +572,7 @@ def test_an_interrupted_recovery_loses_nothing_and_can_be_repeated(tmp_path: Pat
         else:
             places.add("kept, and replaced")
             assert before == files(kept[0])
-            assert NUMBERS_LEFT_OUT + 1 == replica_of(directory).keyspace.revision
+            assert NUMBERS_LEFT_OUT < replica_of(directory).keyspace.revision
         assert attempt(directory, OsFileSystem())
         assert encode_value(1, 1024) == replica_of(directory).keyspace.get_value("key")
         assert [] == list(root.glob("a.recovering-*"))

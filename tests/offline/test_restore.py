@@ -28,9 +28,8 @@ from replikv import (
 from replikv.machine import commands
 from replikv.machine.envelope import CommandKind, Envelope, ResultStatus
 from replikv.machine.jsonlines import export_lines
-from replikv.machine.replica import Replica
+from replikv.machine.replica import NUMBERS_LEFT_OUT, Replica
 from replikv.machine.values import encode_value
-from replikv.offline.recover import NUMBERS_LEFT_OUT
 from replikv.offline.restore import check_backup, export_map, import_map, read_backup, restore
 from replikv.peer.snapshots.backup import back_up
 from replikv.storage.base import Identity
@@ -97,12 +96,12 @@ async def test_a_backup_restores_a_cluster_of_one(backup: Path, tmp_path: Path) 
     told = check_backup(backup)
     assert ("old-cluster", "a", 2, 2, False) == (told.cluster_id, told.node_id, told.revision, told.keys, told.machine)
     restored = restore(backup, tmp_path / "new", "n", settings=SETTINGS)
-    assert (2, NUMBERS_LEFT_OUT + 2) == (restored.keys, restored.revision)
+    assert 2 == restored.keys < NUMBERS_LEFT_OUT < restored.revision
     async with open_cluster(tmp_path / "new") as cluster:
         store = cluster.store
         assert {"a": 1, "b": {"x": b"y"}} == dict(store.items())
         assert (1, 2) == (store.entry("a").mod_revision, store.entry("b").mod_revision)
-        assert NUMBERS_LEFT_OUT + 3 == await store.put("c", 3)
+        assert restored.revision + 1 == await store.put("c", 3)
         assert await store.replace("a", 2, revision=1)
         with pytest.raises(CompactedError):
             async with store.watch(since=2):
@@ -116,13 +115,11 @@ async def test_a_backup_restores_a_cluster_of_one(backup: Path, tmp_path: Path) 
 async def test_separately_restored_peers_form_one_cluster(backup: Path, tmp_path: Path) -> None:
     """Peers that were restored separately form one cluster with equal replicas, and a fourth one can join."""
     network = MemoryNetwork()
-    ids = {
-        restore(backup, tmp_path / node_id, node_id, members=MEMBERS, settings=SETTINGS).cluster_id for node_id in "abc"
-    }
-    assert 1 == len(ids)
+    restored = {name: restore(backup, tmp_path / name, name, members=MEMBERS, settings=SETTINGS) for name in "bac"}
+    assert 1 == len({each.cluster_id for each in restored.values()})
     async with contextlib.AsyncExitStack() as stack:
         peers = [await stack.enter_async_context(open_cluster(tmp_path / node_id, network)) for node_id in "abc"]
-        assert NUMBERS_LEFT_OUT + 3 == await peers[1].store.put("c", 3)
+        assert restored["a"].revision + 1 == await peers[1].store.put("c", 3)
         joined = Cluster(
             "d", address="memory-d", join=["memory-a"], transport=MemoryTransport(network), settings=SETTINGS
         )
@@ -162,7 +159,7 @@ def test_sessions_are_not_restored(backup: Path, tmp_path: Path) -> None:
         replica.restore(chunks)
     assert {} == replica.sessions.table
     assert ResultStatus.UNKNOWN_SESSION == replica.apply(command)[0]
-    assert old.position + NUMBERS_LEFT_OUT == replica.position
+    assert old.position + NUMBERS_LEFT_OUT < replica.position
 
 
 async def test_a_custom_machine_is_restored_without_its_code(tmp_path: Path) -> None:
@@ -317,16 +314,16 @@ async def test_export_and_import_round_trip(backup: Path, tmp_path: Path) -> Non
     header = json.loads(lines[0])
     assert ("old-cluster", "a", 2, 2) == tuple(header[name] for name in ("cluster", "node", "revision", "keys"))
     restored = import_map([line.encode() for line in lines], tmp_path / "new", "n", settings=SETTINGS)
-    assert (2, NUMBERS_LEFT_OUT + 2) == (restored.keys, restored.revision)
+    assert 2 == restored.keys < NUMBERS_LEFT_OUT < restored.revision
     async with open_cluster(tmp_path / "new") as cluster:
         assert {"a": 1, "b": {"x": b"y"}} == dict(cluster.store.items())
         entry = cluster.store.entry("a")
-        assert (NUMBERS_LEFT_OUT + 2, NUMBERS_LEFT_OUT + 2, 1) == (
+        assert (restored.revision, restored.revision, 1) == (
             entry.create_revision,
             entry.mod_revision,
             entry.version,
         )
-        assert NUMBERS_LEFT_OUT + 3 == await cluster.store.put("a", 2)
+        assert restored.revision + 1 == await cluster.store.put("a", 2)
         await cluster.store.delete("b")
         with pytest.raises(DataDirInUseError):
             export_map(tmp_path / "new")
