@@ -246,7 +246,10 @@ class RangeTooLargeError(QuotaExceededError):
 
 
 class RemovedError(ReplikvError):
-    """This peer was removed from the cluster. To add it again, restart it with ``join=``."""
+    """This peer was removed from the cluster, or another host has replaced it under its node id.
+
+    To add a removed peer again, restart it with ``members=`` or ``join=``.
+    """
 
 
 class UpgradeRequiredError(ReplikvError):

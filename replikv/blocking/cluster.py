@@ -28,7 +28,7 @@ class Cluster(ClusterBase):
         with Cluster.from_env() as cluster:
             cluster.store.put("flags/dark-mode", True)
 
-        cluster = Cluster("a", members=members, join=True, data_dir="state/a")
+        cluster = Cluster("a", members=members, data_dir="state/a")
         cluster.start()
         ...
         cluster.close()
@@ -51,16 +51,17 @@ class Cluster(ClusterBase):
             contains a peer's data.
         members: Maps the node ID of each initial voter to its ``"host:port"`` address. Every peer must list the same
             IDs on its first start; later starts read the membership from disk. If omitted, this peer is the only voter.
-            The cluster is bootstrapped once all initial members have responded and none has data. Without ``join``, a
-            majority of them is enough after ``settings.founding_timeout_s``. With ``join``, there is no time limit.
+            The cluster is bootstrapped once all initial members have responded and none has data. The same arguments
+            work on every start: a peer without data (even one that lost its disk) joins the running cluster.
         address: The address that other peers connect to. Defaults to this peer's entry in ``members``.
         listen: The address to bind to. Defaults to ``address``.
-        join: Addresses of one or more members of a running cluster, or ``True`` to use the addresses in ``members``.
-            This peer is added as a learner and receives the cluster's state. Once it has caught up, it is promoted to
-            voter if there are fewer than ``settings.voters_max`` voters. Startup completes when this peer is a member.
-            If ``data_dir`` already holds a membership, the peer resumes with that one. Passing both ``join`` and
-            ``members`` lets you use the same arguments on every start: a peer without data (even one that lost its
-            disk) joins the running cluster, and bootstraps a new one only together with all initial members.
+        join: Addresses of one or more members of a running cluster, or ``True`` to use the addresses in ``members``,
+            which is the default if that lists other peers. This peer is added as a learner and receives the cluster's
+            state. Once it has caught up, it is promoted to voter if there are fewer than ``settings.voters_max``
+            voters. Startup completes when this peer is a member. If ``data_dir`` already holds a membership, the peer
+            resumes with that one. With ``False``, a majority of ``members`` bootstraps without the rest after
+            ``settings.founding_timeout_s``, which forms a second cluster if one of the rest has data, and a peer that
+            lost its disk cannot rejoin until it is removed.
         expect: An alternative to ``members`` for processes with random names. If none of the processes at the ``join``
             addresses belongs to a cluster, they bootstrap one as soon as at least this many are present and every
             address responds. See docs/kubernetes.md.

@@ -116,7 +116,7 @@ class ClusterConfig:
                 " voters"
             )
         if self.join and not self.may_bootstrap and self.address is None and self.data_dir is None:
-            raise ConfigurationError("address is missing; the members need it to connect to a joining peer")
+            raise self.missing_address()
         if self.address is not None:
             check_address(str(node_id or "this peer"), self.address)
         if members is None:
@@ -128,8 +128,8 @@ class ClusterConfig:
             check_address(name, address)
         if node_id is not None and node_id not in members and not self.join:
             raise ConfigurationError(
-                f"node_id {node_id!r} is not among the members {sorted(members)}; a peer that joins later also"
-                " needs join="
+                f"node_id {node_id!r} is not among the members {sorted(members)}; a peer that joins later"
+                " cannot have join=False"
             )
         if node_id is not None and node_id in members and self.address not in (None, members[node_id]):
             raise ConfigurationError(
@@ -139,6 +139,13 @@ class ClusterConfig:
         addresses = list(members.values())
         if len(set(addresses)) < len(addresses):
             raise ConfigurationError(f"two members have the same address: {members}")
+
+    def missing_address(self) -> ConfigurationError:
+        """Return the error for a peer that has to join but has no address. Its node id may merely be misspelled."""
+        unlisted = f"node_id {self.node_id!r} is not among the members {sorted(self.members or ())}, and its "
+        return ConfigurationError(
+            f"{unlisted if self.members else ''}address is missing; the members need it to connect to a joining peer"
+        )
 
     def _check_expect(self, expect: object) -> None:
         if type(expect) is not int or expect < 1:

@@ -337,7 +337,7 @@ class Startup:
             )
         address = self._config.address or (self._config.members or {}).get(self._config.node_id)
         if address is None:
-            raise ConfigurationError("address is missing; the members need it to connect to a joining peer")
+            raise self._config.missing_address()
         if not members and self._config.expect != 1:
             raise ConfigurationError(
                 f"join={list(self._config.join)} contains only this peer; list the addresses of other members"

@@ -71,8 +71,16 @@ class Peers:
     """The clusters of all peers, by node id. With ``disks``, each has a data directory below it."""
 
     def __init__(
-        self, node_ids: str, settings: Settings, network: MemoryNetwork, nursery: trio.Nursery, disks: Path | None
+        self,
+        node_ids: str,
+        settings: Settings,
+        network: MemoryNetwork,
+        nursery: trio.Nursery,
+        disks: Path | None,
+        *,
+        waits_for_all: bool = True,
     ) -> None:
+        self._join = () if waits_for_all else False
         self.members = addresses(node_ids)
         self.settings = settings
         self.network = network
@@ -93,7 +101,7 @@ class Peers:
 
     def make(self, node_id: str | None, settings: Settings | None = None, **arguments: Any) -> Cluster:
         """A cluster for a peer that is not running: one of the first members, unless the arguments change that."""
-        if node_id is not None and "join" not in arguments:
+        if node_id is not None and arguments.setdefault("join", self._join) in ((), True, False):
             arguments.setdefault("members", self.members)
         if node_id is not None and self._disks is not None:
             arguments.setdefault("data_dir", self._disks / node_id)
@@ -199,6 +207,7 @@ async def running(
     node_ids: str = "abc",
     *,
     absent: str = "",
+    join: bool = True,
     seed: int = 0,
     settings: Settings | None = None,
     disks: Path | None = None,
@@ -206,7 +215,8 @@ async def running(
 ) -> AsyncIterator[Peers]:
     """Start peers with these names, except the absent ones, and stop them at the end. ``changes`` are settings. With
     ``disks``, they keep their state in directories below it. Then blocking calls run in the event loop, because a mock
-    clock does not wait for threads."""
+    clock does not wait for threads. The peers get ``join=False`` if that is given, or if a majority has to bootstrap
+    without the absent ones."""
     network = MemoryNetwork(seed)
     async with trio.open_nursery() as nursery, contextlib.AsyncExitStack() as stack:
         if disks is not None:
@@ -214,7 +224,9 @@ async def running(
             stack.enter_context(using_disk(QuickDisk))
             patch.setattr(trio.to_thread, "run_sync", call_at_once)
         changed = dataclasses.replace(settings or Settings(), **changes)  # type: ignore[arg-type]  # by name
-        peers = Peers(node_ids, changed, network, nursery, disks)
+        peers = Peers(
+            node_ids, changed, network, nursery, disks, waits_for_all=join and not 0 < len(absent) < len(node_ids) / 2
+        )
         for node_id in node_ids:
             if node_id not in absent:
                 await peers.start(node_id)

@@ -264,7 +264,7 @@ class Host(BaseHost):
         self.listed = {*arguments.get("members", {}).values(), *arguments.get("join", ())}
         process.cluster = Cluster(
             self.node_id,
-            **arguments,
+            **{"join": False, **arguments},
             data_dir=None if options.in_memory else DIRECTORY,
             ephemeral=self.ephemeral,
             backup=site.backup_location(process),

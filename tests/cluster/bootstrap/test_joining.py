@@ -314,7 +314,7 @@ async def test_a_wiped_peer_joins_only_after_its_removal(
     autojump_clock: trio.abc.Clock, tmp_path: Path, by: str
 ) -> None:
     """A peer that has lost its disk is refused under its old id until that id has been removed."""
-    async with running("abc", disks=tmp_path) as peers:
+    async with running("abc", join=False, disks=tmp_path) as peers:
         await peers["a"].store.put("k", 1)
         await trio.sleep(5)
         await peers.shutdown("b")
@@ -450,6 +450,6 @@ async def test_the_doctor_reports_another_cluster_at_a_members_address(
     network = MemoryNetwork()
     async with Cluster("b", address="memory-b", transport=MemoryTransport(network)):
         members = {"a": "memory-a", "b": "memory-b"}
-        async with Cluster("a", members=members, transport=MemoryTransport(network)) as cluster:
+        async with Cluster("a", members=members, join=False, transport=MemoryTransport(network)) as cluster:
             await trio.sleep(5)
             assert any("wrong-cluster" in reason and "'b'" in reason for reason in cluster.doctor())

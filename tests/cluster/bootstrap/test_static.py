@@ -38,6 +38,19 @@ async def start_all(peers: Peers, node_ids: str = "abc") -> None:
 # -- the first start ---------------------------------------------------------------------------------------------------
 
 
+async def test_members_alone_form_no_second_cluster_when_two_disks_are_lost(autojump_clock, tmp_path) -> None:
+    async with running("abc", disks=tmp_path) as peers:
+        await peers["c"].store.put("orders", 1000)
+        for node_id in "abc":
+            await peers.shutdown(node_id)
+        for node_id in "ab":
+            shutil.rmtree(tmp_path / node_id)
+            await peers.start(node_id)
+        await trio.sleep(peers.settings.founding_timeout_s)
+        with pytest.raises(UnavailableError):
+            await peers["a"].store.increment("orders")
+
+
 async def test_a_cluster_bootstraps_immediately_once_all_members_are_running(autojump_clock) -> None:
     """One peer campaigns as soon as the last one has started, without waiting for an election timeout."""
     async with running("abc") as peers:
@@ -181,7 +194,7 @@ async def test_rejoining_members_cause_no_unexpected_warnings(autojump_clock, tm
 
 async def test_a_removed_member_gets_removed_error_once(autojump_clock, tmp_path) -> None:
     """It was down when it was removed. Its next start raises RemovedError, and the one after that rejoins."""
-    async with running("abc", disks=tmp_path) as peers:
+    async with running("abc", join=False, disks=tmp_path) as peers:
         await peers["a"].store.put("k", 1)
         await peers.shutdown("c")
         await peers["a"].remove_member("c")
@@ -280,8 +293,8 @@ async def test_a_cluster_does_not_bootstrap_while_name_resolution_fails(autojump
 
 
 async def test_a_member_that_lost_its_disk_rejoins_automatically_only_with_join(autojump_clock, tmp_path) -> None:
-    """Without ``join=``, each start fails with an error that explains what to do, and leaves nothing to clean up."""
-    async with running("abc", disks=tmp_path) as peers:
+    """With ``join=False``, each start fails with an error that explains what to do, and leaves nothing to clean up."""
+    async with running("abc", join=False, disks=tmp_path) as peers:
         await peers["a"].store.put("k", 1)
         await trio.sleep(2)
         await peers.shutdown("c")
@@ -365,7 +378,7 @@ async def test_an_unlisted_peer_joins_with_the_same_arguments_as_the_initial_mem
         await start_all(peers)
         await peers.roles("abcd")
         with pytest.raises(ConfigurationError, match="not among the members"):
-            Cluster("d", members=peers.members, address="memory-d")
+            Cluster("d", members=peers.members)
 
 
 async def test_clusters_with_different_names_stay_apart(autojump_clock, tmp_path) -> None:

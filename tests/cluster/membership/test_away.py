@@ -19,7 +19,7 @@ async def test_a_returning_peer_finds_a_cluster_of_only_new_members(
     way that it must rejoin.
     """
     settings = Settings(trailing_entries=1) if snapshots else Settings()
-    async with running("abc", disks=tmp_path if durable else None, settings=settings) as peers:
+    async with running("abc", join=durable, disks=tmp_path if durable else None, settings=settings) as peers:
         await peers["c"].store.put("k", 0)
         await trio.sleep(1)
         await peers.kill("c")

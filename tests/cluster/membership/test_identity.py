@@ -82,7 +82,7 @@ async def test_a_peer_that_lost_its_disk_is_refused(
     """It gets WrongClusterError, and the others continue. This holds even before the incarnations are bound, because
     peers remember the incarnations that they saw in handshakes.
     """
-    async with running(disks=tmp_path) as peers:
+    async with running(join=False, disks=tmp_path) as peers:
         await trio.sleep(wait_s)
         victim = id_of(peers["b"])
         await peers.shutdown(victim)
@@ -101,7 +101,7 @@ async def test_a_peer_that_lost_its_disk_and_knows_no_addresses_still_learns_why
     autojump_clock: trio.abc.Clock, tmp_path: Path
 ) -> None:
     """The members dial it, it dials them back, and they refuse it with the reason. Only that peer stops."""
-    async with running(disks=tmp_path) as peers:
+    async with running(join=False, disks=tmp_path) as peers:
         await bound(peers)
         await peers.shutdown("b")
         members = {"a": "nowhere-a", "b": peers.members["b"], "c": "nowhere-c"}
@@ -156,7 +156,7 @@ async def test_a_peer_that_lost_its_disk_has_no_vote_before_the_log_is_applied(
     """During an election, peers do not know which entries are committed. Every binding in the log must therefore count,
     or acknowledged writes could be lost.
     """
-    async with running(disks=tmp_path) as peers:
+    async with running(join=False, disks=tmp_path) as peers:
         await bound(peers)
         await peers.shutdown("c")
         await peers["a"].store.put("key", "acknowledged")
@@ -199,7 +199,9 @@ async def test_a_peer_from_another_cluster_is_kept_out(autojump_clock: trio.abc.
         await peers["a"].store.put("key", 1)
         await peers.shutdown("c")
         members = {**peers.members, **({} if settings.cluster_name else {"d": "memory-d"})}
-        stranger = Cluster("c", members=members, transport=MemoryTransport(peers.network), settings=settings)
+        stranger = Cluster(
+            "c", members=members, join=False, transport=MemoryTransport(peers.network), settings=settings
+        )
         async with stranger:
             with pytest.raises(UnavailableError, match="voters cannot be reached from c: a, b"):
                 await stranger.store.put("key", "strange")
