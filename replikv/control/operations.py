@@ -33,6 +33,7 @@ from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
 from replikv.introspection.annotations import signature_of
 from replikv.jobs.status import collect_job_findings, collect_job_notices
 from replikv.machine.json_values import from_json, to_json
+from replikv.peer.monitoring.doctor import stale_list_finding
 from replikv.peer.monitoring.full_disks import full_voters
 from replikv.peer.snapshots.backup import capture_backup
 from replikv.peer.snapshots.slices import chunks_in_slices
@@ -524,9 +525,11 @@ class Operations:
         """See ``Cluster.add_member``."""
         await self._cluster.add_member(node_id, address, learner, force=force)
 
-    async def remove_member(self, node_id: str, force: bool = False) -> None:
-        """See ``Cluster.remove_member``."""
+    async def remove_member(self, node_id: str, force: bool = False) -> str:
+        """See ``Cluster.remove_member``. Return a reminder if this peer's ``members=`` still lists the member."""
+        listed = self._lifecycle.open_peer().supervisor.config.listed
         await self._cluster.remove_member(node_id, force=force)
+        return stale_list_finding([node_id]) if node_id in listed else ""
 
     async def promote(self, node_id: str, force: bool = False) -> None:
         """See ``Cluster.promote``."""
@@ -547,7 +550,10 @@ class Operations:
         ``despite_quorum`` is false, return None without streaming anything. With ``by_reference``, stream a reference
         to a snapshot file instead.
         """
-        status, driver = await self.status(), self._lifecycle.open_peer().supervisor.driver
+        status, supervisor = await self.status(), self._lifecycle.open_peer().supervisor
+        if supervisor.joiner is not None and supervisor.joiner.is_id_in_use:
+            return None  # there is a leader, and this peer is about to either rejoin or stop
+        driver = supervisor.driver
         replica = driver.replica
         voters = {name: member for name, member in status["members"].items() if member["role"] == "voter"}
         # Joining is a write, so a full disk prevents it just as a lost quorum does.

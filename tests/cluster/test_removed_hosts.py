@@ -17,12 +17,13 @@ class Hosts:
         self.network = MemoryNetwork()
         self.removed = set()
 
-    def cluster(self, name):
+    def cluster(self, name, listen=None):
         return Cluster(
             name,
             members=MEMBERS if name in MEMBERS else None,
             join=name in MEMBERS or [MEMBERS["a"]],
             address=f"{name}:7000",
+            listen=listen,
             data_dir=self._directory / name,
             workers=True,
             transport=MemoryTransport(self.network),
@@ -108,3 +109,24 @@ async def test_a_command_on_a_removed_host_does_not_add_it_again(autojump_clock,
         await command.store.put("key", 1)
         await trio.sleep(3)
         assert "c" not in a.status().members
+
+
+@pytest.mark.parametrize("address", ["n:7000", pytest.param(MEMBERS["c"], marks=pytest.mark.slow)])
+async def test_the_workers_of_a_replaced_host_never_start(autojump_clock, hosts, nursery, tmp_path, address):
+    a, _, old = await hosts.start("abc")
+    await old.shutdown()
+    successor = Cluster(
+        "c",
+        members={**MEMBERS, "c": address},
+        data_dir=tmp_path / "successor",
+        workers=True,
+        transport=MemoryTransport(hosts.network),
+    )
+    await nursery.start(successor.run)
+    await successor.wait_ready()
+    for _ in range(2):  # the server replaces the worker
+        with trio.fail_after(30), pytest.raises(RemovedError):
+            async with hosts.cluster("c", listen=None if address != MEMBERS["c"] else "old:7000"):
+                pytest.fail("the worker started with old data")
+    assert successor.ready()
+    assert {"a", "b", "c"} == voters(a)

@@ -141,9 +141,11 @@ def _add(peer: ControlClient, node_id: str, address: str, learner: bool, force: 
 @click.argument("node_id", metavar="ID")
 @_force
 def _remove(peer: ControlClient, node_id: str, force: bool) -> None:
-    """Remove a member permanently."""
-    peer.call("remove_member", node_id=node_id, force=force)
+    """Remove a member permanently. Afterwards, take it out of REPLIKV_MEMBERS on every host."""
+    reminder = peer.call("remove_member", node_id=node_id, force=force)
     print_if_tty(f"{node_id} is no longer a member")
+    if reminder:
+        echo(printable(reminder), err=True)
 
 
 @command("promote", "member promote d", json=False)

@@ -17,6 +17,7 @@ from replikv.peer.config import PeerConfig
 from replikv.peer.membership.admission import name_mismatch_reason
 from replikv.peer.membership.attributes import NAME, PARTNER
 from replikv.peer.membership.voters import removal_after_s
+from replikv.peer.monitoring.doctor import stale_list_finding
 from replikv.process.logs import get_logger
 from replikv.raft.entries import NO_NODE
 from replikv.raft.messages import Message
@@ -42,7 +43,6 @@ class Decisions:
         self._runtime = runtime
         self._config = config
         self._joins = joins
-        self._listed = set(config.listed)
         self._transport = transport
         self._random = randomness
         self._node_id = runtime.identity.node_id
@@ -184,14 +184,14 @@ class Decisions:
 
     def caught_up(self) -> None:
         """Record that this peer has caught up, and warn once if ``members=`` lists nodes that are not members."""
-        self._has_caught_up = True
-        unknown, self._listed = sorted(self._listed - self._runtime.admission.membership.ids), set()
-        if unknown:
-            reason = (
-                f"members= names {', '.join(unknown)}, but the cluster has no such member: the list is only used to"
-                " bootstrap the cluster; start a new member with join=, or correct the list"
-            )
-            self._log.warning("listed peer is no member", reason=reason)
+        is_first, self._has_caught_up = not self._has_caught_up, True
+        if is_first and (unknown := self.listed_non_members()):
+            self._log.warning("listed peer is no member", reason=stale_list_finding(unknown))
+
+    def listed_non_members(self) -> frozenset[str]:
+        """Return the nodes in ``members=`` that are not members, or none until this peer has caught up."""
+        listed = self._config.listed if self._has_caught_up else ()
+        return frozenset(listed) - self._runtime.admission.membership.ids
 
     # -- active checks -------------------------------------------------------------------------------------------------
 

@@ -122,6 +122,8 @@ class Enrollment:
             attributes[REPLACES] = "yes"
         elif previous is not None and previous.unused:  # the membership may record it, if a crash interrupted a rejoin
             attributes[SUCCEEDS] = previous.identity.incarnation
+        if previous is not None and outdated and _can_be_judged(previous):
+            attributes[SUCCEEDS] = previous.identity.incarnation
         return Joiner(
             self._transport,
             self._config.settings,
@@ -134,7 +136,7 @@ class Enrollment:
             previous_incarnation=previous.identity.incarnation
             if previous and outdated and not previous.admission.origin
             else "",
-            rejoin_reason=rejoin.reason if rejoin and outdated else "",
+            outdated_reason=rejoin.reason if rejoin and outdated else "",
             loader=self._loader,
         )
 
@@ -153,3 +155,14 @@ class Enrollment:
         identity = Identity(initial_cluster_id(first), node_id, incarnation, address, joining.listen)
         await call_storage(storage, storage.initialize, identity, SnapshotMetadata(0, 0, first))
         return None
+
+
+def _can_be_judged(runtime: Runtime) -> bool:
+    """Return whether another incarnation at another address would prove that a different host has replaced this one.
+
+    It would not if this peer has moved, as a pod does at every start. Nor would it before the peer has applied its own
+    incarnation: it may be the successor, which followed a leader briefly before it could replace the old member.
+    """
+    own = runtime.identity
+    record = runtime.admission.membership.members.get(own.node_id)
+    return record is None or (record.incarnation, record.address) == (own.incarnation, own.address)

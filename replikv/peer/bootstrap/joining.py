@@ -17,9 +17,15 @@ from typing import Final
 
 import trio
 
-from replikv.errors import AuthenticationError, ConfigurationError, UpgradeRequiredError, WrongClusterError
+from replikv.errors import (
+    AuthenticationError,
+    ConfigurationError,
+    RemovedError,
+    UpgradeRequiredError,
+    WrongClusterError,
+)
 from replikv.machine.replica import Replica
-from replikv.peer.membership.admission import may_be_member, name_mismatch_reason
+from replikv.peer.membership.admission import may_be_member, name_mismatch_reason, replaced_reason
 from replikv.peer.membership.attributes import (
     EMPTY,
     LEARNER,
@@ -62,7 +68,7 @@ __all__ = ["Joiner", "serve_joiner"]
 ID_IN_USE_TIMEOUTS: Final = 2
 """How long a joining peer keeps retrying while its node id is in use, as a multiple of the connect timeout. The members
 may not have noticed yet that the peer's previous process exited, because a connection to a vanished host takes one
-connect timeout to fail."""
+connect timeout to fail. A worker waits one more, so that it reports the error of its host's peer, if that has one."""
 
 REPORT_AFTER_S: Final = 3.0
 """How long a joining peer waits before it logs a warning. Processes that start together need about this long."""
@@ -91,7 +97,7 @@ class Joiner:
         cluster_id: str = "",
         recognizes: Callable[[Hello], bool] | None = None,
         previous_incarnation: str = "",
-        rejoin_reason: str = "",
+        outdated_reason: str = "",
         loader: ReferenceLoader | None = None,
     ) -> None:
         """Create a joiner. If ``recognizes`` is given, only the peers for which it returns true are contacted.
@@ -110,7 +116,8 @@ class Joiner:
         """Whether a certificate has expired or is being replaced, and no address has accepted this peer since."""
         self._previous_incarnation = previous_incarnation
         self._recognizes = recognizes
-        self._reason_suffix = f" ({rejoin_reason})" if rejoin_reason else ""
+        self._reason_suffix = f" ({outdated_reason})" if outdated_reason else ""
+        self._is_outdated = bool(outdated_reason)
         self._transport = transport
         self._settings = settings
         self._node_id = node_id
@@ -133,6 +140,11 @@ class Joiner:
     def is_slow(self) -> bool:
         """Whether joining is taking, or will take, longer than is normal for processes that start together."""
         return self.awaits_renewal or trio.current_time() >= self._since + REPORT_AFTER_S
+
+    @property
+    def is_id_in_use(self) -> bool:
+        """Whether a leader has reported that another process runs under this peer's node id."""
+        return any(code_of(answer.reason) is Refused.NODE_ID for answer in self._answers.values())
 
     def diagnosis(self) -> str:
         """Return a message that explains what this peer is waiting for."""
@@ -159,6 +171,7 @@ class Joiner:
 
         Raises:
             WrongClusterError: the node id is in use, its disk was lost, or the addresses lead to a different cluster.
+            RemovedError: this peer's data is outdated, and another host has taken its node id.
             AuthenticationError: every address responds, but none accepts our secret or certificate. A worker or a
                 former member instead waits for an expired certificate to be renewed.
             ConfigurationError: an address or another part of the request is invalid.
@@ -175,7 +188,8 @@ class Joiner:
         )
         if self._loader is not None and not self._cluster_id:
             await self._loader.host.wait_listening(self._transport, hello, self._settings)
-        retry_id_until = trio.current_time() + ID_IN_USE_TIMEOUTS * self._settings.connect_timeout_s
+        timeouts = ID_IN_USE_TIMEOUTS + (self._loader is not None)
+        retry_id_until = trio.current_time() + timeouts * self._settings.connect_timeout_s
         straggler_wait_s, full = STRAGGLER_WAIT_S, ""
         while True:
             chosen = await self._choose(addresses(), hello, straggler_wait_s)
@@ -320,6 +334,11 @@ class Joiner:
             raise UpgradeRequiredError(f"{address} refused {self._node_id}: {denied.reason}")
         retry_id = code_of(denied.reason) is Refused.NODE_ID and trio.current_time() < retry_id_until
         if denied.denial is Denial.IDENTITY and not retry_id:
+            if code_of(denied.reason) is Refused.REMOVED:
+                raise RemovedError(f"{address} refused {self._node_id}: {denied.reason}")
+            # A leader cannot tell by the address if the successor has taken that too. One of 0.7.0 does not try.
+            if code_of(denied.reason) is Refused.NODE_ID and self._is_outdated:
+                raise RemovedError(f"{address} refused {self._node_id}: {replaced_reason(self._node_id)}")
             raise WrongClusterError(f"{address} refused {self._node_id}: {denied.reason}")
         self._record_denial(address, denied)
 

@@ -22,6 +22,8 @@ anything else                               stays, because the cause may be temp
 ==========================================  ============================================================================
 
 A peer rejoins as a learner with a new incarnation. It deletes its data only after the cluster has committed the change.
+A peer whose node id has gone to another host looks like one with an older disk. Only the leader's response to its join
+request tells them apart, and it then fails with RemovedError (``joining.py``).
 
 ``decisions.py`` collects the inputs to these rules. ``admission.py`` decides which peers a member refuses.
 """

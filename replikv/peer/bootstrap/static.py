@@ -3,7 +3,7 @@
 An empty peer cannot distinguish a new cluster from a running one, because it may have lost its disk or been removed.
 In a cluster of three, two such peers could elect a leader and accept writes while the third holds the real data.
 
-**With ``join=``**, only the first member (the one whose name sorts first) starts an election while it is empty. It does
+**By default**, only the first member (the one whose name sorts first) starts an election while it is empty. It does
 so once every listed member has reported being empty and no peer at the ``join=`` addresses has data. A report may be
 stale, but no cluster can have started since then, because only this member can start one. Any other empty peer votes
 only in one of these cases:
@@ -15,7 +15,7 @@ only in one of these cases:
 Such a peer follows a leader immediately. It does not campaign, because in all these cases a member with data exists or
 is about to.
 
-**Without ``join=``**, an empty peer takes part in elections once all listed members have reported being empty, or once
+**With ``join=False``**, an empty peer takes part in elections once all listed members have reported being empty, or once
 a member with data has admitted it. After ``settings.founding_timeout_s``, reports from a majority are enough, so a
 cluster can start while a host is missing. The wait is halved if the first member has reported: clusters are usually
 scaled down from the highest name, so the first member is the most likely to have data. This rule is a heuristic.
@@ -188,7 +188,10 @@ class StaticBootstrap:
             )
         missing = ", ".join(sorted(self._voters - self.empty_members))
         if self._timeout_s == math.inf:
-            until = "the cluster starts once all listed members are running"
+            until = (
+                "the cluster starts once all listed members are running, because any of them may have the data; if one"
+                " is gone for good, correct REPLIKV_MEMBERS (members=) on every host, and restart them all"
+            )
         else:
             until = f"if there is no answer, a majority starts the cluster after {self._grace_s:g} s"
         return f"{self._node_id} has no data, and has waited {waited_s:.1f} s to hear from {missing}: {until}"

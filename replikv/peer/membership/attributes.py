@@ -69,7 +69,8 @@ HOLDS_LEASE: Final = "no"
 RECOVERED: Final = "recovered"
 """The attribute that marks a quorum recovery survivor. It holds the index where the log restarted and the Unix time."""
 SUCCEEDS: Final = "succeeds"
-"""The attribute that holds a joining peer's previous incarnation, if that never voted. The peer may replace it."""
+"""The attribute that holds a joining peer's previous incarnation, which the peer may replace. Without ``REPLACES``,
+that incarnation never voted. With it, the incarnation was a member's, and its data is outdated."""
 RESTORING: Final = "restoring"
 """The attribute that holds the number of initial voters, on the member that has restored a backup for them. The cluster
 accepts no writes until it is removed (see ``restoring.py``)."""

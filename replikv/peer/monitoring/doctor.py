@@ -14,7 +14,7 @@ from replikv.raft.reads import CLOCK_DRIFT_MAX
 from replikv.raft.roles import Role
 from replikv.transport.refusals import Cause, Rejection
 
-__all__ = ["ELECTION_TIMEOUTS", "RECENT_S", "RECOVERY_NOTICE", "diagnose", "worker_notices"]
+__all__ = ["ELECTION_TIMEOUTS", "RECENT_S", "RECOVERY_NOTICE", "diagnose", "stale_list_finding", "worker_notices"]
 
 ANSWER_TIMEOUTS: Final = 1
 """The number of election timeouts within which a heartbeat should be delivered and acknowledged. CheckQuorum treats a
@@ -81,6 +81,15 @@ def diagnose(observations: Observations) -> list[str]:
 def worker_notices(observations: Observations) -> list[str]:
     """Return a worker's findings that are not problems. It has no vote, so its past stall put no quorum at risk."""
     return list(_past_stall(observations))
+
+
+def stale_list_finding(node_ids: Collection[str]) -> str:
+    """Return the finding for nodes that ``members=`` lists although they are not members."""
+    them, is_not = ("it", "is not a member") if len(node_ids) == 1 else ("them", "are not members")
+    return (
+        f"REPLIKV_MEMBERS (members=) lists {_listed(node_ids)}, which {is_not}, so restoring a backup would wait for"
+        f" {them} forever: correct the list on every host and restart them one at a time, or start {them} to join"
+    )
 
 
 # -- the quorum --------------------------------------------------------------------------------------------------------
@@ -152,6 +161,11 @@ def _unlisted(seen: Observations) -> Iterator[str]:
             f"the DNS name in join= does not list {_listed(seen.unlisted)}, so replacing the listed pods can start a"
             " second cluster: give every pod the labels that the headless Service selects, or stop the unlisted ones"
         )
+
+
+def _stale_list(seen: Observations) -> Iterator[str]:
+    if seen.listed_non_members and seen.leader is not None and not seen.unfinished_restore:
+        yield stale_list_finding(seen.listed_non_members)
 
 
 def _crowded_zone(seen: Observations) -> Iterator[str]:
@@ -478,6 +492,7 @@ _RULES: Final[tuple[Callable[[Observations], Iterable[str]], ...]] = (
     _crowded_zone,
     _disk_ahead,
     _backup_failed,
+    _stale_list,
     _snapshot_failed,
     _clock,
     _proposals,

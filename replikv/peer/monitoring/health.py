@@ -195,6 +195,7 @@ class HealthTracker:
             unfinished_restore=unfinished_restore(driver),
             crowded_zone=crowded_zone_finding(membership, settings.voters_max) if was_crowded else "",
             unlisted=unlisted_members(runtime),
+            listed_non_members=runtime.decisions.listed_non_members(),
             backup_failures=backup_failures(runtime),
             role=str(raft.role),
             election_timeout_s=settings.election_timeout_s,

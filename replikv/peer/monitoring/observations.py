@@ -105,6 +105,8 @@ class Observations:
     """The finding for a restore that has not reached enough members for the cluster to accept writes, if any."""
     unlisted: Collection[str] = ()
     """The ephemeral members, possibly including this peer, that the DNS name in their ``join=`` does not list."""
+    listed_non_members: Collection[str] = ()
+    """The nodes in this peer's ``members=`` that were removed, or have not joined yet."""
 
     # -- other members -------------------------------------------------------------------------------------------------
     contacts: Collection[Contact] = ()

@@ -112,7 +112,7 @@ async def test_a_listed_non_member_is_logged_once(autojump_clock: trio.abc.Clock
             await peers.start("a", members={**peers.members, "x": "memory-x"})
             await trio.sleep(5)
         (warning,) = [line for line in logs if line["log_level"] == "warning"]
-        assert warning["reason"].startswith("members= names x, but")
+        assert warning["reason"].startswith("REPLIKV_MEMBERS (members=) lists x, which is not a member")
 
 
 @pytest.mark.parametrize(
