@@ -15,8 +15,8 @@ only in one of these cases:
 Such a peer follows a leader immediately. It does not campaign, because in all these cases a member with data exists or
 is about to.
 
-**With ``join=False``**, an empty peer takes part in elections once all listed members have reported being empty, or once
-a member with data has admitted it. After ``settings.founding_timeout_s``, reports from a majority are enough, so a
+**With ``join=False``**, an empty peer takes part in elections once all listed members have reported being empty, or
+once a member with data has admitted it. After ``settings.founding_timeout_s``, reports from a majority are enough, so a
 cluster can start while a host is missing. The wait is halved if the first member has reported: clusters are usually
 scaled down from the highest name, so the first member is the most likely to have data. This rule is a heuristic.
 It does not apply beside a member that has data but runs an unsupported release, even if that member falls silent.

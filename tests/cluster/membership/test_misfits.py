@@ -76,7 +76,7 @@ async def test_a_second_process_with_a_taken_node_id_stops_and_is_reported(
     async with running(disks=tmp_path) as peers:
         await peers["a"].store.put("key", 1)
         members = {**peers.members, "c": "memory-second"}
-        second = peers.make("c", members=members, data_dir=tmp_path / "second")
+        second = peers.make("c", members=members, join=False, data_dir=tmp_path / "second")
         with pytest.raises(
             WrongClusterError, match=r"another process runs as 'c', .* give this process another node id"
         ):

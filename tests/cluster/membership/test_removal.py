@@ -59,8 +59,8 @@ async def test_a_peer_removed_while_down_gets_removed_error(
 
 
 async def test_a_removed_in_memory_peer_rejoins_only_with_join(autojump_clock: trio.abc.Clock) -> None:
-    """With ``members=`` alone, it stays removed."""
-    async with running("abc") as peers:
+    """With ``join=False``, it stays removed."""
+    async with running("abc", join=False) as peers:
         await peers["a"].store.put("k", 1)
         await trio.sleep(2)
         await peers["b"].remove_member("c")
