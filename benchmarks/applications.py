@@ -105,7 +105,7 @@ class _WithPeer(Application):
 def serve_with_peer(pipe: Pipe, name: str, members: Mapping[str, str], directory: Path, **more: Any) -> None:
     """Run a child process with an embedded peer, which joins the cluster if it is not listed in ``members``."""
     data_dir = None if more.get("learner") else directory
-    cluster = Cluster(name, members=members, join=True, data_dir=data_dir, **more)
+    cluster = Cluster(name, members=members, data_dir=data_dir, **more)
     with contextlib.suppress(RemovedError), cluster:
         _WithPeer(cluster).serve(pipe)
 

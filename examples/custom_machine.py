@@ -95,7 +95,6 @@ async def main(directory: Path) -> None:
         clusters[name] = Cluster(
             name,
             members=MEMBERS,
-            join=True,
             data_dir=directory / name,
             transport=MemoryTransport(network),
             machine=machine,

@@ -26,7 +26,7 @@ PICTURES = ["ant.png", "bear.png", "broken.png", "cat.png", "dog.png", "eel.png"
 
 
 def run_process(name: str, directory: str) -> None:
-    with stop_on_signal(), Cluster(name, members=MEMBERS, join=True, data_dir=directory) as cluster:
+    with stop_on_signal(), Cluster(name, members=MEMBERS, data_dir=directory) as cluster:
         # A dead process's job is redelivered after 3 s. The default is 30 s.
         queue = Queue(cluster.store, "thumbnails", visibility_s=3, max_deliveries=3)
         if name == "a" and cluster.store.compare_and_set("enqueued", ABSENT, True):  # not again after a restart

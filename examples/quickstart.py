@@ -17,9 +17,9 @@ def show(change: Change) -> None:
 
 async def main(directory: str) -> None:
     async with (
-        Cluster("a", members=MEMBERS, join=True, data_dir=f"{directory}/a") as a,
-        Cluster("b", members=MEMBERS, join=True, data_dir=f"{directory}/b") as b,
-        Cluster("c", members=MEMBERS, join=True, data_dir=f"{directory}/c") as c,
+        Cluster("a", members=MEMBERS, data_dir=f"{directory}/a") as a,
+        Cluster("b", members=MEMBERS, data_dir=f"{directory}/b") as b,
+        Cluster("c", members=MEMBERS, data_dir=f"{directory}/c") as c,
     ):
         print("leader:", await c.wait_leader())
         b.store.subscribe(show, prefix="flags/")

@@ -21,7 +21,7 @@ NEW = {"d": "127.0.0.1:7014", "e": "127.0.0.1:7015", "f": "127.0.0.1:7016"}
 
 async def run_process(name: str, directory: str, replaces: str) -> None:
     if name in OLD:
-        cluster = Cluster(name, members=OLD, join=True, data_dir=directory)
+        cluster = Cluster(name, members=OLD, data_dir=directory)
     else:
         cluster = Cluster(name, address=NEW[name], join=[*OLD.values(), *NEW.values()], data_dir=directory)
     try:

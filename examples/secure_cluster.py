@@ -49,9 +49,9 @@ async def main(directory: Path) -> None:
         return TcpTransport(secret=secret, tls=files, tls_names=True)  # replacing the files renews the certificate
 
     async with (
-        Cluster("a", members=MEMBERS, join=True, transport=transport("a")) as a,
-        Cluster("b", members=MEMBERS, join=True, transport=transport("b")) as b,
-        Cluster("c", members=MEMBERS, join=True, transport=transport("c")),
+        Cluster("a", members=MEMBERS, transport=transport("a")) as a,
+        Cluster("b", members=MEMBERS, transport=transport("b")) as b,
+        Cluster("c", members=MEMBERS, transport=transport("c")),
     ):
         await a.store.put("flags/dark-mode", True)
         print("b reads", await b.store.get("flags/dark-mode"), "over", "TLS" if with_tls else "sealed frames")

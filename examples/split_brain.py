@@ -25,7 +25,6 @@ async def main() -> None:
                 Cluster(
                     name,
                     members={name: name for name in NAMES},  # on a MemoryNetwork, any string is a valid address
-                    join=True,
                     transport=MemoryTransport(network),
                     settings=SETTINGS,
                 )

@@ -139,7 +139,7 @@ def _report(recovered: Recovered) -> str:
             "Keep those directories, because they may hold the only copy of later writes.",
             "Do not start a majority of the old voters with their old data, or both clusters will run side by side.",
             (
-                f"Start {others} with an empty data_dir. Unless they use from_env() or join=True, pass node_id,"
+                f"Start {others} with an empty data_dir. Unless they use from_env() or members=, pass node_id,"
                 f" address and join=[{recovered.address!r}]."
             ),
             "Each joining peer catches up and then becomes a voter automatically.",
@@ -170,8 +170,8 @@ def start_steps(node_id: str, directory: Path) -> list[str]:
             " the new cluster's backups fail."
         ),
         (
-            f"Start {node_id!r} on {directory}. With Cluster.from_env() or join=True, keep your configuration and"
-            " update any changed addresses. Otherwise, omit members=."
+            f"Start {node_id!r} on {directory}. With Cluster.from_env() or members=, keep your configuration and"
+            " update any changed addresses. With join=False, omit members= instead."
         ),
     ]
 

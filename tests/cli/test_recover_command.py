@@ -86,7 +86,7 @@ def test_a_recovered_peer_starts_as_the_output_describes(directory: Path) -> Non
         "learners b",
         "map 3 keys at revision 1000000003",
         "If you use continuous backup, move the old files out of its location",
-        f"Start 'a' on {directory}. With Cluster.from_env() or join=True, keep your configuration",
+        f"Start 'a' on {directory}. With Cluster.from_env() or members=, keep your configuration",
         "Start b with an empty data_dir.",
         "pass node_id, address and join=['127.0.0.1:7001']",
         "Revisions continue at 1000000004",

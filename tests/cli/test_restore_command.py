@@ -65,7 +65,7 @@ def test_a_restored_peer_starts_as_the_output_describes(
         "RESTORED cluster",
         "voters n at no address map 3 keys at revision 1",
         "If you use continuous backup, move the old files out of its location",
-        f"Start 'n' on {directory}. With Cluster.from_env() or join=True, keep your configuration",
+        f"Start 'n' on {directory}. With Cluster.from_env() or members=, keep your configuration",
         "Other peers can join only if this one has an address",
         "Revisions continue at 1",
     ):
