@@ -7,8 +7,8 @@ import structlog.testing
 import trio
 from support.clusters import Peers, id_of, peer_of, running
 
-from replikv.peer.monitoring.doctor import stale_list_finding
 from replikv import ClusterClosedError, UnavailableError
+from replikv.peer.monitoring.doctor import stale_list_finding
 
 
 async def served(peers: Peers) -> None:
