@@ -1,9 +1,10 @@
 """The configuration of one peer, resolved from the arguments of a Cluster and the contents of its data directory."""
 
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from replikv.peer.membership.copies import COPIES_MIN
 from replikv.peer.membership.readiness import HostPeer
 from replikv.process.holders import HolderWatchdog
 from replikv.settings import Settings
@@ -72,6 +73,10 @@ class PeerConfig:
     """Whether a joining peer gives up, instead of waiting, if no member answers."""
     empty_warning: str = ""
     """The warning to log if this peer helps bootstrap a cluster that has no data."""
+
+    def __post_init__(self) -> None:
+        if self.expect > 1 and self.settings.voters_max < COPIES_MIN:  # one voter would hold writes back forever
+            object.__setattr__(self, "settings", replace(self.settings, voters_max=COPIES_MIN))
 
     @property
     def relies_on_snapshots(self) -> bool:

@@ -25,7 +25,17 @@ from replikv.raft.roles import Role
 if TYPE_CHECKING:
     from replikv.raft.core import Raft
 
-__all__: list[str] = []
+__all__ = ["membership_at"]
+
+
+def membership_at(raft: Raft, index: int) -> Membership:
+    """Return the membership that results from the log up to ``index``, including uncommitted entries."""
+    membership = raft.membership
+    low, high = max(raft.membership_index, raft.log.applied), min(index, raft.log.last_index())
+    for entry in raft.log.slice(low + 1, high + 1) if low < high else ():
+        if entry.kind == EntryKind.MEMBERSHIP:
+            membership = changer.apply_change(membership, MembershipChange.decode(entry.data), entry.index)
+    return membership
 
 
 def check(raft: Raft, change: MembershipChange) -> None:

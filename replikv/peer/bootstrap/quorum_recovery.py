@@ -41,9 +41,8 @@ from replikv.peer.membership.attributes import HOLDS_LEASE, REJOINS, STRANDED, i
 from replikv.peer.runtime import Runtime
 from replikv.process.logs import get_logger
 from replikv.process.threads import run_in_thread
-from replikv.raft.changer import apply_change
-from replikv.raft.entries import EntryKind
-from replikv.raft.membership import Membership, MembershipChange
+from replikv.raft import reconfiguration
+from replikv.raft.membership import Membership
 from replikv.settings import Settings
 from replikv.storage.filesystem import FileSystem
 from replikv.transport.base import Hello, Transport
@@ -76,13 +75,7 @@ class StrandedMember(NamedTuple):
 
 def membership_at(runtime: Runtime, index: int) -> Membership:
     """Return the membership that results from this peer's log up to ``index``, including uncommitted entries."""
-    raft = runtime.driver.node.raft
-    membership = raft.membership
-    low, high = max(raft.membership_index, raft.log.applied), min(index, raft.log.last_index())
-    for entry in raft.log.slice(low + 1, max(low, high) + 1):
-        if entry.kind == EntryKind.MEMBERSHIP:
-            membership = apply_change(membership, MembershipChange.decode(entry.data), entry.index)
-    return membership
+    return reconfiguration.membership_at(runtime.driver.node.raft, index)
 
 
 class QuorumRecovery:

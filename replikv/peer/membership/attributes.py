@@ -15,6 +15,7 @@ __all__ = [
     "BACKUP",
     "CATCHING_UP",
     "COMMANDS",
+    "COPIES",
     "EMPTY",
     "EPHEMERAL",
     "GRANTED",
@@ -60,6 +61,8 @@ RUN: Final = "run"
 """The attribute that distinguishes successive processes using one ephemeral directory. Not stored in the membership."""
 EPHEMERAL: Final = "ephemeral"
 """The attribute that marks a member as ephemeral: it is lost for good when its host goes away, even with a disk."""
+COPIES: Final = "copies"
+"""The attribute that holds how many pods must store a write, on a member with ``expect`` above 1 (``copies.py``)."""
 RECOVERS: Final = "recovers"
 """The attribute that holds how many seconds a member waits without a leader before taking part in quorum recovery."""
 STRANDED: Final = "stranded"

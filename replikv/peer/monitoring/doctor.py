@@ -148,6 +148,11 @@ def _no_quorum(seen: Observations) -> Iterator[str]:
         )
 
 
+def _held_writes(seen: Observations) -> Iterator[str]:
+    if seen.held_writes:
+        yield seen.held_writes
+
+
 def _recovered(seen: Observations) -> Iterator[str]:
     if seen.recovered_ago_s <= RECENT_S:
         yield f"the quorum was recovered {seen.recovered_ago_s:.0f} s ago: {RECOVERY_NOTICE}; check the latest changes"
@@ -477,6 +482,7 @@ _RULES: Final[tuple[Callable[[Observations], Iterable[str]], ...]] = (
     _unfinished_restore,
     _no_leader,
     _no_quorum,
+    _held_writes,
     _lease_clock,
     _diverged,
     _recovered,

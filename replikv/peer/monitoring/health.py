@@ -16,7 +16,7 @@ from replikv.peer.monitoring.doctor import ELECTION_TIMEOUTS, RECENT_S, RECOVERY
 from replikv.peer.monitoring.full_disks import full_voters
 from replikv.peer.monitoring.observations import Contact, FollowerLag, Observations, SnapshotSending
 from replikv.peer.monitoring.restores import RestoreMark
-from replikv.peer.monitoring.unavailability import unfinished_restore
+from replikv.peer.monitoring.unavailability import held_writes, unfinished_restore
 from replikv.peer.runtime import Runtime
 from replikv.process.logs import get_logger
 from replikv.raft.membership import Membership
@@ -193,6 +193,7 @@ class HealthTracker:
             restored_ago_s=now - self._restored[1],
             restore_notice=self._restored[0],
             unfinished_restore=unfinished_restore(driver),
+            held_writes=held_writes(driver),
             crowded_zone=crowded_zone_finding(membership, settings.voters_max) if was_crowded else "",
             unlisted=unlisted_members(runtime),
             listed_non_members=runtime.decisions.listed_non_members(),

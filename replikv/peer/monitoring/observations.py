@@ -103,6 +103,8 @@ class Observations:
     """What may be wrong with the backup that the cluster was restored from, or an empty string."""
     unfinished_restore: str = ""
     """The finding for a restore that has not reached enough members for the cluster to accept writes, if any."""
+    held_writes: str = ""
+    """The finding for writes that are waiting for a second pod, if any."""
     unlisted: Collection[str] = ()
     """The ephemeral members, possibly including this peer, that the DNS name in their ``join=`` does not list."""
     listed_non_members: Collection[str] = ()

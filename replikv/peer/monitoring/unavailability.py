@@ -3,13 +3,14 @@
 import math
 
 from replikv.peer.driver import Driver
+from replikv.peer.membership.attributes import is_permanent_learner
 from replikv.peer.membership.restoring import awaited_learners, restorer
 from replikv.peer.monitoring.full_disks import full_voters
 from replikv.process.stalls import recent_stall
 from replikv.raft.elections import lacks_log
 from replikv.raft.entries import NO_NODE
 
-__all__ = ["unfinished_restore", "unreachable_voters", "why_unavailable"]
+__all__ = ["held_writes", "unfinished_restore", "unreachable_voters", "why_unavailable"]
 
 
 def why_unavailable(driver: Driver) -> str:
@@ -43,6 +44,21 @@ def unfinished_restore(driver: Driver) -> str:
     )
 
 
+def held_writes(driver: Driver) -> str:
+    """Return why writes are waiting for a second pod, and what to do, or else an empty string."""
+    membership = driver.admission.membership
+    if driver.node.raft.leader == NO_NODE or restorer(membership) or not (pod := driver.write_hold.lone_pod):
+        return ""
+    others = sorted(
+        each for each in membership.learners if not is_permanent_learner(membership.members[each].attributes)
+    )
+    check = f", or check the process, disk and network of {', '.join(others[:3])}" if others else ""
+    return (
+        f"writes are held back until a second pod can store them, because only {pod} can now: start another pod{check};"
+        " to run a single pod on purpose, set expect=1 (REPLIKV_EXPECT)"
+    )
+
+
 def _obstacle(driver: Driver) -> str:
     node_id, raft, persister = driver.node_id, driver.node.raft, driver.persister
     missing, voters = unreachable_voters(driver), driver.admission.membership.voters
@@ -70,7 +86,7 @@ def _obstacle(driver: Driver) -> str:
         return f"{raft.leader} is the leader, as far as {node_id} knows; {absent}"
     if driver.leader_contact.is_silent:
         return f"{raft.leader} is the leader and is connected, but sends nothing: its process may be stalled"
-    return ""
+    return held_writes(driver)
 
 
 def unreachable_voters(driver: Driver) -> list[str]:

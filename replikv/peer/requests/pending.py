@@ -19,6 +19,8 @@ class PendingRequests:
         self.proposals = Proposals(node_id, settings.proposals_max, randomness, settings.request_budget_s)
         self.barriers = ReadBarriers(randomness.getrandbits(62))
         self.lease_client = LeaseClient(randomness.getrandbits(62))
+        self.is_leaving = False
+        """Whether a graceful shutdown has started."""
         self._limit_s = settings.request_timeout_s
 
     def expire(self, now: float, reason: Callable[[], str]) -> None:
@@ -41,6 +43,12 @@ class PendingRequests:
         self.barriers.expire(now, read_error)
         self.lease_client.expire(
             now, error("no answer about a lease", "the lease may have been renewed, and it is safe to try again")
+        )
+
+    def fail_held(self, exempts: Callable[[int, bytes], bool], reason: Callable[[], str]) -> None:
+        """Fail the writes that are held back, because a shutdown must not wait for a pod that may never come."""
+        self.proposals.fail_unsent(
+            exempts, lambda: UnavailableError(f"not applied during shutdown: {reason()}; nothing was changed")
         )
 
     def fail_proposals(self, reason: str) -> None:

@@ -15,7 +15,7 @@ from typing import Final
 from replikv.errors import CompactedError
 from replikv.machine.cluster_settings import ClusterOperation, decode_upgrade
 from replikv.machine.commands import REVOKE, Operation
-from replikv.machine.envelope import HEADER, HEADER_BYTES, CommandKind, ResultStatus
+from replikv.machine.envelope import HEADER, HEADER_BYTES, CommandKind, ResultStatus, unpack_commands
 from replikv.machine.keyspace import Changes
 from replikv.machine.record import RECORD_HEADER
 from replikv.peer.driver import Driver
@@ -134,6 +134,8 @@ class Oracle:
         self.map: dict[str, bytes] = {}
         """Maps each key to its record as of ``revision``."""
         self.committed_index = 0
+        # The last entry whose copies were counted.
+        self._copied_index = 0
         # Maps each position in the sequence of applied commands to its (command, result).
         self._applied: dict[int, tuple[bytes, bytes]] = {}
         # Maps the (session, sequence) of each applied command to its result.
@@ -391,11 +393,26 @@ class Oracle:
             if entry.index != expected:
                 violated("applied in order", f"{node.node_id} applied entry {entry.index} instead of entry {expected}")
             expected += 1
+            if entry.index > self._copied_index:
+                self._check_copies(node, entry)
             if entry.kind == EntryKind.MEMBERSHIP and entry.index > max(self.memberships, default=0):
                 for change in MembershipChange.decode(entry.data).changes:
                     self.removed.pop(change.node_id, None)
                     if change.kind is ChangeKind.REMOVE:
                         self.removed[change.node_id] = SILENT in (change.attributes or {})
+
+    def _check_copies(self, node: ObservedNode, entry: Entry) -> None:
+        """Check that with ``expect`` above 1, two pods have stored a write before any replica applies it.
+
+        That precedes its acknowledgement, and any read, watch or backup of it. Workers are named after their pod.
+        """
+        self._copied_index, options = entry.index, self.world.options
+        if options.start != "expect" or options.peers < 2 or entry.kind == EntryKind.MEMBERSHIP or not entry.data:
+            return
+        pods = [name for name in self._logs if "." not in name and self.holds(name, entry.index, entry.term)]
+        key_leases = node.replica.map.leases.key_leases
+        if len(pods) < 2 and any(_is_write(command, key_leases) for command in unpack_commands(entry.data)):
+            violated("writes are on two pods", f"{node.node_id} applies entry {entry.index}, which only {pods} has")
 
     # -- state machines ------------------------------------------------------------------------------------------------
 
@@ -560,6 +577,14 @@ class Oracle:
                 f"after the same {replica.position} commands, the state machine on {node.node_id} differs from other"
                 " replicas: apply, snapshot and restore must depend only on the commands",
             )
+
+
+def _is_write(command: bytes, key_leases: Collection[int]) -> bool:
+    """Return whether a caller is waiting for the command, and a quorum recovery would not repeat its effect."""
+    _, kind, _, session, _, _ = HEADER.unpack_from(command)
+    if kind == _MAP and command[HEADER_BYTES] == _REVOKE:
+        return bool(session) and REVOKE.unpack_from(command, HEADER_BYTES)[1] in key_leases
+    return kind in (_MAP, _CUSTOM) and bool(session)
 
 
 def crowded_zone(membership: Membership, voters: Collection[str]) -> str:

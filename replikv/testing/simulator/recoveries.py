@@ -170,6 +170,13 @@ class Recoveries(Disasters):
             site.backups.disk.open(foreign, create=True).close()  # as if another cluster had taken over the location
         before = world.counts["quorum recoveries"]
         self._written.clear()
+        if len(hosts := site.enabled_hosts()) == 1:
+            # A lone survivor recovers too, but its writes have to wait for a second pod.
+            self._waiting(hosts)
+            if not world.advance_until(lambda: hosts[0].ready, options.calm_s):
+                violated("liveness", f"{hosts[0].name} has not recovered: {hosts[0].doctor_findings()}")
+            world.advance(0.5)
+            self._scale_up(2)
         self._expect_writable(site.enabled_hosts(), self._origin)
         if planted and foreign in site.backups.disk.files():
             site.backups.disk.unlink(foreign)
@@ -279,11 +286,13 @@ class Recoveries(Disasters):
         stop_writing()
 
     def _check_acknowledged(self, process: Process) -> None:
-        """Check that a restored cluster with several voters does not rely on a single disk."""
-        if self._has_restored and self._options.peers >= 3 and self._options.voters_max > 1:
+        """Check that a cluster does not rely on a single disk after a restore, or with ``expect`` after a recovery."""
+        options = self._options
+        expects_two = options.start == "expect" and options.peers > 1
+        if expects_two or (self._has_restored and options.peers >= 3 and options.voters_max > 1):
             index, nodes = process.node.driver.applier.index, _nodes(self._site.enabled_hosts())
             if len(holders := [node.node_id for node in nodes if node.durable.last_index() >= index]) < 2:
-                violated("recovery keeps the newest data", f"a write after a restore is stored only by {holders}")
+                violated("writes are on two pods", f"a write after a disaster is stored only by {holders}")
 
     def _check_loss_is_reported(self) -> None:
         """Check that a restore which has lost an acknowledged write carries a warning."""

@@ -11,6 +11,7 @@ from replikv.machine.cluster_settings import Versions, encode_upgrade
 from replikv.machine.envelope import CommandKind, Envelope, pack_commands
 from replikv.peer.leases.server import LeaseServer
 from replikv.peer.membership.admission import Admission
+from replikv.peer.membership.copies import WriteHold
 from replikv.peer.network.fragments import FragmentSender
 from replikv.peer.network.protocol import Forwarded, Refusal, decode
 from replikv.peer.network.sizes import SizeLimits, entry_bytes_max
@@ -47,7 +48,8 @@ class Side:
 
     def __init__(self, nursery: trio.Nursery, *, leads: bool) -> None:
         membership = Membership.of_voters({"a": ""} if leads else {"a": "", "b": "", "c": ""})
-        sizes = SizeLimits(SETTINGS, Admission(Identity("c1", "a", "a1", "", ""), membership), "a")
+        admission = Admission(Identity("c1", "a", "a1", "", ""), membership)
+        sizes = SizeLimits(SETTINGS, admission, "a")
         self.storage = MemoryStorage(membership)
         self.node = RawNode(Config(node_id="a"), self.storage, Random(1))
         self.outbox = Outbox()
@@ -61,6 +63,7 @@ class Side:
             self.peer.replica,
             self.peer.proposals,
             LeaseServer(self.peer.replica, SETTINGS.election_timeout_s, 0),
+            WriteHold(self.node.raft, admission, self.peer.replica),
             100,
         )
         self.ticks = 0

@@ -1,0 +1,132 @@
+"""With ``expect`` above 1, a write is acknowledged only once two pods have it."""
+
+import contextlib
+
+import pytest
+import trio
+from support.pods import QUICK, deployment
+from support.polling import until
+from support.tiers import long
+
+from replikv import ClusterClosedError, UnavailableError
+from replikv.peer.monitoring.restores import RestoreMark
+from replikv.recipes import ServiceRegistry
+
+HELD = "held back until a second pod can store them, because only a can now"
+
+
+async def hold(context, task_status):
+    """Stay in a lock's or a registration's block until the cluster closes."""
+    with contextlib.suppress(ClusterClosedError):
+        async with context:
+            task_status.started()
+            await trio.sleep_forever()
+
+
+async def test_the_last_pod_and_its_workers_hold_writes_back_and_say_why(autojump_clock, tmp_path):
+    async with deployment(tmp_path) as pods:
+        await pods.begin(workers=2)
+        store, changes = pods.workers["a"][1].store, []
+        store.subscribe(changes.append)
+        async with pods["a"].lock("x", ttl_s=2):
+            await pods.stop("bc")
+            changes.clear()
+            with pytest.raises(UnavailableError, match=f"{HELD}: start another pod, or check .* of b, c.*nothing was"):
+                await store.put("discount", 20)
+            assert all(HELD in worker.doctor()[0] and worker.ready() for worker in pods.all)
+
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(store.put, "discount", 30)
+                await trio.sleep(1)
+                assert (15, []) == (await store.get("discount"), changes)
+                pods.start("b")
+                nursery.cancel_scope.relative_deadline = 0.7
+            assert not nursery.cancel_scope.cancelled_caught
+        assert not any(HELD in finding for finding in pods["a"].doctor())
+        await pods.check(30)
+
+
+@pytest.mark.slow
+async def test_a_lock_is_released_while_a_write_is_held_back(autojump_clock, tmp_path):
+    async with deployment(tmp_path) as pods, trio.open_nursery() as nursery:
+        await pods.begin()
+        store = pods["a"].store
+        keys = set(store)
+        async with pods["a"].lock("x"):
+            await pods.delete("bc")
+            nursery.start_soon(store.put, "discount", 20)
+            await trio.sleep(0.2)
+            began = trio.current_time()
+        assert trio.current_time() - began < 0.1
+        assert (keys, 15) == (set(store), store["discount"])
+        pods.start("d")
+
+
+@pytest.mark.slow
+async def test_changing_the_ttl_of_a_key_is_held_back_but_keys_still_expire(autojump_clock, tmp_path):
+    async with deployment(tmp_path) as pods:
+        await pods.begin()
+        store = pods["a"].store
+        await store.put("session", 1, ttl_s=4)
+        await pods.delete("bc")
+        for call in (store.revoke_lease, store.keep_alive):
+            with trio.move_on_after(1) as waiting:
+                await call(store.entry("session").lease)
+            assert waiting.cancelled_caught
+        await until(lambda: "session" not in store, 5)
+
+
+@pytest.mark.parametrize("order", [long(["abc"]), pytest.param(["c", "b", "a"], marks=pytest.mark.slow)])
+async def test_stopping_all_pods_is_quick_and_ends_with_a_complete_backup(autojump_clock, tmp_path, order):
+    """The last pod has a lock, a contender for it, a registration and a write in its cleanup code."""
+
+    async def clean_up(store):
+        with contextlib.suppress(ClusterClosedError):
+            async with store.lease(30) as lease:
+                try:
+                    await trio.sleep_forever()
+                finally:
+                    with lease.cleanup(), contextlib.suppress(UnavailableError):
+                        await store.put("stopped", True)
+
+    async with deployment(tmp_path, backup=tmp_path / "backups") as pods, trio.open_nursery() as nursery:
+        await pods.begin(workers=2)
+        first, second = pods.workers["a"]
+        await nursery.start(hold, first.lock("x", ttl_s=3600))
+        nursery.start_soon(hold, second.lock("x", ttl_s=3600), trio.TASK_STATUS_IGNORED)
+        await nursery.start(hold, ServiceRegistry(second.store).register("api", "a:80"))
+        nursery.start_soon(clean_up, first.store)
+        await trio.sleep(0.5)
+        await first.store.put("discount", 20)
+        for names in order:
+            with trio.fail_after(QUICK.shutdown_timeout_s / 3):
+                await pods.stop(names)
+        pods.forget("abc")
+
+        pods.start("def")
+        await pods.check(20)
+        assert RestoreMark.find(pods["d"]._open_peer().supervisor.runtime.admission.membership).is_final
+        with trio.fail_after(1):
+            async with pods["d"].lock("x"):
+                pass
+
+
+@pytest.mark.slow
+async def test_the_survivor_of_a_recovery_waits_for_a_second_pod_unless_it_expects_none(autojump_clock, tmp_path):
+    async with deployment(tmp_path) as pods:
+        await pods.begin()
+        await pods.kill("bc")
+        await until(lambda: pods.voters() == "a" and pods["a"].ready(), 20)
+        with pytest.raises(UnavailableError, match=f"{HELD}: start another pod; to run a single pod .* expect=1"):
+            await pods["a"].store.put("discount", 20)
+        await pods.stop("a")
+        pods.start("a", expect=1)
+        await pods.check()
+
+
+@pytest.mark.slow
+async def test_a_second_pod_votes_even_if_voters_max_is_one(autojump_clock, tmp_path):
+    async with deployment(tmp_path) as pods:
+        pods.change_settings(voters_max=1)
+        await pods.begin()
+        assert 2 == len(pods.voters())
