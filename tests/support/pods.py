@@ -84,6 +84,13 @@ class Pods:
             assert discount == await worker.store.get("discount")
             await worker.store.increment("checks")
 
+    async def check_last_pod(self, discount=15, within_s=RECOVERY_S):
+        """The only pod becomes ready as the only voter, and accepts writes once the pod "z" has joined it."""
+        await self.ready(within_s)
+        assert self.voters() == "".join(self.workers)
+        self.start("z")
+        await self.check(discount)
+
     def voters(self):
         members = self.all[0].status().members
         return "".join(sorted(name for name, member in members.items() if member.role == "voter"))

@@ -25,6 +25,13 @@ def start(simulation, hosts):
     return sorted(hosts, key=lambda host: host.node is not simulation.site.leader())
 
 
+def can_write_with_new_pod(simulation, host, within_s=15.0):
+    """Whether the only working pod becomes ready in time, and then accepts a put with the help of a new pod."""
+    assert simulation.advance_until(lambda: host.ready, within_s)
+    simulation.site.add_host().enable()
+    return can_write(simulation, host, within_s)
+
+
 def can_write(simulation, host, within_s=15.0):
     """Whether a put of its name on this machine is acknowledged in time."""
     revisions = []

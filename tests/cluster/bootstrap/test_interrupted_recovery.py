@@ -5,7 +5,7 @@ import itertools
 import math
 
 import pytest
-from support.simulated import can_write, machines, start
+from support.simulated import can_write, can_write_with_new_pod, machines, start
 
 from replikv.testing.simulator.network import between
 
@@ -37,6 +37,8 @@ def about_to_recover(peers):
 
 
 def check_recovered(simulation, survivors):
+    if len(simulation.site.enabled_hosts()) == 1:
+        assert can_write_with_new_pod(simulation, survivors[0], 40.0)
     for host in survivors:
         assert can_write(simulation, host, 40.0)
         store = host.processes[0].cluster.store

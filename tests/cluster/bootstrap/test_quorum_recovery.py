@@ -137,7 +137,7 @@ async def test_a_holder_gives_up_a_long_lease_before_recovery_revokes_it(autojum
             await hold()
         assert ["c"] == pods.listed
         assert [] == logged(logs, "recovering the quorum")
-        await pods.check()
+        await pods.check_last_pod()
         with trio.fail_after(1):
             async with pods["c"].lock("x"):
                 pass
@@ -242,7 +242,7 @@ async def test_recovery_happens_although_workers_keep_being_replaced(autojump_cl
                 await trio.sleep(4)
                 await pods.replace_workers("c")
             assert 1 == len(logged(logs, "recovering the quorum"))
-            await pods.check()
+            await pods.check_last_pod()
 
 
 @pytest.mark.slow
@@ -257,7 +257,7 @@ async def test_a_pod_that_was_waiting_to_rejoin_recovers(autojump_clock, tmp_pat
             while not logged(logs, "rejoining cluster"):  # noqa: ASYNC110
                 await trio.sleep(0.0002)
             await pods.kill("ab")
-            await pods.check()
+            await pods.check_last_pod()
         assert 1 == len(logged(logs, "recovering the quorum"))
 
 
@@ -268,14 +268,15 @@ async def test_pods_that_were_wrongly_unlisted_rejoin_the_recovered_cluster(auto
     """
     async with deployment(tmp_path) as pods:
         await pods.begin()
-        with pods.partitioned("ab", "c"):
+        with pods.partitioned("ab", "cd"):
             pods.listed[:] = "c"
             await pods["a"].store.put("discount", 20)
             await trio.sleep(NOTICED_S)
             await until(pods["c"].ready, RECOVERY_S)
+            pods.start("d")
             await pods["c"].store.put("discount", 30)
-        pods.listed[:] = "abc"
-        await until(lambda: [30] * 3 == [worker.store["discount"] for worker in pods.all], 60)
+        pods.listed[:] = "abcd"
+        await until(lambda: [30] * 4 == [worker.store["discount"] for worker in pods.all], 60)
         await pods.check(30)
 
 
@@ -307,4 +308,5 @@ async def test_a_state_machine_is_recovered_with_entries_not_known_to_be_committ
         await pods.kill("ab")
         await trio.sleep(NOTICED_S)
         await pods.ready()
+        pods.start("d", machine=Journal())
         assert b"123" == await pods["c"].propose(b"3")

@@ -5,7 +5,7 @@ import math
 
 import pytest
 import trio
-from support.simulated import can_write, machines, start
+from support.simulated import can_write_with_new_pod, machines, start
 
 from replikv import LeaseExpiredError, OutcomeUnknownError, UnavailableError
 from replikv.testing.simulator.network import between
@@ -56,4 +56,4 @@ def test_a_recovery_waits_for_a_lease_that_was_renewed_while_the_hosts_peer_was_
             holder.stalled_until = simulation.now + WAIT_S
 
         assert simulation.advance_until(lambda: simulation.counts["quorum recoveries"], 3 * WAIT_S)
-        assert can_write(simulation, survivor)
+        assert can_write_with_new_pod(simulation, survivor)

@@ -7,7 +7,7 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 from support.clusters import record_of
-from support.pods import RECOVERY_S, deployment, logged
+from support.pods import NOTICED_S, RECOVERY_S, deployment, logged
 from support.polling import until
 from support.tiers import slow
 
@@ -78,7 +78,7 @@ async def test_a_graceful_stop_right_after_a_kill_keeps_the_quorum(autojump_cloc
         await pods.kill("a")
         await trio.sleep(1.5)
         await pods.delete("b")
-        await pods.check(within_s=3)
+        await pods.check_last_pod(within_s=3)
 
 
 @pytest.mark.portable
@@ -100,17 +100,18 @@ async def test_a_pod_takes_the_address_of_an_initial_member_that_never_connected
 
 
 @pytest.mark.slow
-async def test_one_pod_acknowledges_writes_alone_while_two_containers_restart(autojump_clock, tmp_path):
-    """This is a documented limit of Deployments: those writes are lost with that pod."""
+async def test_no_write_is_lost_with_the_pod_that_stayed_while_two_containers_restarted(autojump_clock, tmp_path):
     async with deployment(tmp_path) as pods:
         await pods.begin()
         await pods.stop("b")
         await pods.stop("c")
-        await pods["a"].store.put("discount", 20)
         assert "a" == pods.voters()
+        pods.start("b")
+        await pods["a"].store.put("discount", 20)
         await pods.kill("a")
-        pods.start("bcd")
-        await pods.check(discount=15)
+        pods.start("cd")
+        await trio.sleep(NOTICED_S)
+        await pods.check(discount=20)
 
 
 @pytest.mark.slow
@@ -152,8 +153,7 @@ async def test_pods_that_stop_together_leave_the_vote_to_the_one_that_stays(auto
         async with trio.open_nursery() as nursery:
             for name in names.replace(staying, ""):
                 nursery.start_soon(delete, name)
-        await pods.check(within_s=3)
-        assert staying == pods.voters()
+        await pods.check_last_pod(within_s=3)
 
 
 @pytest.mark.slow

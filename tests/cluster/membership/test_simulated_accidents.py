@@ -7,7 +7,7 @@ import sys
 
 import pytest
 import trio
-from support.simulated import can_write, machines, start
+from support.simulated import can_write, can_write_with_new_pod, machines, start
 from support.tiers import slow
 
 from replikv import UnavailableError
@@ -313,7 +313,8 @@ def test_a_survivor_answers_hellos_while_it_recovers_the_quorum():
                 await trio.sleep(0.002)
 
         survivor.processes[0].spawn(greet)
-        assert can_write(simulation, survivor)
+        assert simulation.advance_until(lambda: simulation.counts["quorum recoveries"], 15.0)
+        assert can_write_with_new_pod(simulation, survivor)
         assert (1, 1) == (simulation.counts["quorum recoveries"], survivor.starts)
 
 

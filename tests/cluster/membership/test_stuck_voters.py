@@ -6,7 +6,7 @@ import math
 import pytest
 import trio
 from support.pods import deployment
-from support.simulated import can_write, machines, start
+from support.simulated import can_write, can_write_with_new_pod, machines, start
 from support.tiers import long, slow
 
 RESUMES_S = 4.0
@@ -92,10 +92,11 @@ def test_a_pod_that_was_demoted_for_its_disk_votes_again_only_once_it_can_write(
         deleted.delete(gracefully=True)
         assert have_votes(simulation, remaining)
         assert not have_votes(simulation, remaining, hosts[broken], within_s=2.0)
-        assert can_write(simulation, remaining, 1.0)
+        assert not can_write(simulation, remaining, 1.0)
 
         hosts[broken].volume.hangs_until = simulation.now
         assert have_votes(simulation, remaining, hosts[broken])
+        assert can_write(simulation, remaining, 1.0)
 
 
 @pytest.mark.slow
@@ -164,7 +165,7 @@ def test_the_only_pod_that_stays_ends_up_as_the_voter_although_its_disk_pauses(s
             host.delete(gracefully=True)
             simulation.advance(stagger_s)
         assert have_votes(simulation, stayer)
-        assert can_write(simulation, stayer, RESUMES_S)
+        assert can_write_with_new_pod(simulation, stayer, RESUMES_S)
 
 
 @pytest.mark.slow
@@ -175,4 +176,4 @@ def test_writes_resume_if_one_pod_is_deleted_and_another_recycled_beside_a_hung_
         hosts[deleted].delete(gracefully=True)
         recycle(simulation, hosts[recycled])
         hosts[recycled].start()
-        assert can_write(simulation, hosts[recycled], RESUMES_S)
+        assert can_write_with_new_pod(simulation, hosts[recycled], RESUMES_S)
