@@ -427,7 +427,7 @@ async def test_recovery_retries_a_location_that_fails_briefly(autojump_clock, tm
         with capture_logs() as logs:
             await until(lambda: logged(logs, "cannot restore the backup"), RECOVERY_S)
         repair_location(location)
-        await pods.check(20)
+        await pods.check_last_pod(20)
 
 
 async def test_a_cluster_that_was_replaced_does_not_take_the_location_back(autojump_clock, tmp_path, location):
@@ -450,7 +450,7 @@ async def test_recovery_uses_a_backup_that_is_newer_than_every_survivor(autojump
             await pods["a"].store.update({"discount": 20, "later": 1})
             await until(lambda: saved(location, "later"), RECOVERY_S)
             await pods.kill("ab")
-        await pods.check(20)
+        await pods.check_last_pod(20)
         await until(lambda: saved(location, "checks"), RECOVERY_S)
 
 
@@ -481,7 +481,7 @@ async def test_recovery_prefers_the_backup_to_a_longer_log_that_was_never_commit
             await pods["a"].store.update({"discount": 20, "later": 1})
             await until(lambda: saved(location, "later"), RECOVERY_S)
             await pods.kill("ab")
-        await pods.check(20)
+        await pods.check_last_pod(20)
 
 
 @pytest.mark.slow
