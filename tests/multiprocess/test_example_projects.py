@@ -238,13 +238,10 @@ def check_dashboard(project: Project, client: Any) -> None:
 
 
 @pytest.mark.slow_cases("fastapi")
-def test_command_without_a_cluster_warns_and_uses_the_defaults(project: Project) -> None:
+def test_command_without_a_cluster_fails_instead_of_using_the_defaults(project: Project) -> None:
     inventory = project.commands.inventory
     project.set_up()
 
-    result = project.run(inventory)
-    assert "tea: 400 cents, 10 in stock" in result.stdout
-    assert "no cluster" in result.stderr
-
-    assert "Cannot lock the stock" in project.run(f"{inventory} tea --stock 50", status=1).stderr
+    result = project.run(inventory, status=1)
+    assert ("", True, False) == (result.stdout, "no cluster" in result.stderr, "Traceback" in result.stderr)
     assert not (project.directory / ".replikv").exists()

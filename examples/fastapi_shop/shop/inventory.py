@@ -17,21 +17,21 @@ def main(argv: list[str] | None = None) -> None:
         parser.error("to correct the stock, give both a product and a --stock of 0 or more")
 
     # connect() uses the server's settings and locks, but never creates a cluster or runs a job.
-    with cluster.connect(), database.open():
-        if args.product is not None:
-            set_stock(args.product, args.stock)
-        for product in database.execute("SELECT * FROM products"):
-            print(f"{product['name']}: {settings.discounted(product['cents'])} cents, {product['stock']} in stock")
+    try:
+        with cluster.connect(), database.open():
+            if args.product is not None:
+                set_stock(args.product, args.stock)
+            for product in database.execute("SELECT * FROM products"):
+                print(f"{product['name']}: {settings.discounted(product['cents'])} cents, {product['stock']} in stock")
+    except ClusterClosedError as error:
+        sys.exit(str(error))
 
 
 def set_stock(name: str, stock: int) -> None:
     if not database.execute("SELECT 1 FROM products WHERE name = ?", name):
         sys.exit(f"There is no product named {name!r}.")
-    try:
-        with stock_lock:  # waits for a sale in progress
-            database.execute("UPDATE products SET stock = ? WHERE name = ?", stock, name)
-    except ClusterClosedError as error:
-        sys.exit(f"Cannot lock the stock: {error}")
+    with stock_lock:  # waits for a sale in progress
+        database.execute("UPDATE products SET stock = ? WHERE name = ?", stock, name)
 
 
 if __name__ == "__main__":

@@ -21,18 +21,18 @@ class Command(BaseCommand):
             raise CommandError("To correct the stock, give both a product and a --stock of 0 or more.")
 
         # connect() uses the server's settings and locks, but never creates a cluster or runs a job.
-        with cluster.connect():
-            if product is not None:
-                self.set_stock(product, stock)
-            for each in Product.objects.all():
-                self.stdout.write(f"{each.name}: {each.discounted_cents} cents, {each.stock} in stock")
+        try:
+            with cluster.connect():
+                if product is not None:
+                    self.set_stock(product, stock)
+                for each in Product.objects.all():
+                    self.stdout.write(f"{each.name}: {each.discounted_cents} cents, {each.stock} in stock")
+        except ClusterClosedError as error:
+            raise CommandError(error) from error
 
     def set_stock(self, name, stock):
         products = Product.objects.filter(name=name)
         if not products.exists():
             raise CommandError(f"There is no product named {name!r}.")
-        try:
-            with stock_lock:  # waits for a sale in progress
-                products.update(stock=stock)
-        except ClusterClosedError as error:
-            raise CommandError(f"Cannot lock the stock: {error}") from error
+        with stock_lock:  # waits for a sale in progress
+            products.update(stock=stock)
