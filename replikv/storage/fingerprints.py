@@ -10,8 +10,9 @@ from typing import Any, Final, NamedTuple, Self
 
 __all__ = ["ClusterSecrets", "Fingerprints"]
 
-_SCRYPT: Final = {"n": 2**14, "r": 8, "p": 1, "dklen": 16}
-"""Part of the format. These are the scrypt paper's costs for interactive use: 16 MiB, and about 50 ms."""
+ITERATIONS: Final = 300_000
+"""The cost of PBKDF2, which is part of the format. It takes about 0.1 s, which a restore and a peer's first backup wait
+for. scrypt would be harder to attack, but OpenSSL refuses it in FIPS mode, where backups have to work too."""
 
 
 class ClusterSecrets(NamedTuple):
@@ -35,13 +36,13 @@ class Fingerprints(NamedTuple):
     def compute(cls, secrets: Iterable[bytes], salt: str) -> Self:
         """Compute the fingerprints of these secrets. Blocks, but releases the GIL."""
         salted = b"replikv backup " + salt.encode(errors="replace")
-        return cls(salt, frozenset(hashlib.scrypt(each, salt=salted, **_SCRYPT).hex() for each in secrets))
+        return cls(salt, frozenset(hashlib.pbkdf2_hmac("sha256", each, salted, ITERATIONS).hex() for each in secrets))
 
     def to_json(self) -> dict[str, Any]:
         """Return the form in which a backup's header stores the fingerprints."""
-        return {"salt": self.salt, "scrypt": sorted(self.digests)}
+        return {"salt": self.salt, "pbkdf2": sorted(self.digests)}
 
     @classmethod
     def from_json(cls, fields: Any) -> Self:
         """Decode the output of :meth:`to_json`. Raises KeyError or TypeError if it is malformed."""
-        return cls(str(fields["salt"]), frozenset(fields["scrypt"]))
+        return cls(str(fields["salt"]), frozenset(fields["pbkdf2"]))

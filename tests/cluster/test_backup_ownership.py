@@ -28,7 +28,7 @@ from replikv.storage.locations import BackupLocation
 GOLDEN = Path(__file__).parents[1] / "storage/golden/added-in-0.8/location-3"
 OLD, NEW = "the secret of production", "a different, newer secret"
 WAITS = "waits"
-SCRYPT = hashlib.scrypt
+PBKDF2 = hashlib.pbkdf2_hmac
 
 
 @pytest.fixture
@@ -51,7 +51,7 @@ async def deploy(location, secret, discount=None, package=replikv, **arguments):
 @pytest.fixture
 def clock(autojump_clock, monkeypatch):
     """A virtual clock that does not skip ahead while a thread reads a file. Fingerprints are also cheaper."""
-    monkeypatch.setattr(hashlib, "scrypt", lambda secret, **options: SCRYPT(secret, **options | {"n": 2}))
+    monkeypatch.setattr(hashlib, "pbkdf2_hmac", lambda name, secret, salt, _: PBKDF2(name, secret, salt, 1))
     monkeypatch.setattr(trio.to_thread, "run_sync", call_at_once)
     with using_disk(QuickDisk):
         yield autojump_clock
@@ -104,6 +104,7 @@ async def test_the_owner_keeps_its_backups_current_until_the_permission_is_used(
 
 
 async def test_the_permission_can_be_withdrawn_and_expires(clock, location):
+    assert 1 == main(["restore", "--allow-new-secret"])
     with pytest.raises(ConfigurationError, match="has no backup"):
         allow_new_secret(location)
     await deploy(location, OLD, 15)
@@ -253,8 +254,23 @@ async def test_one_peer_of_a_displaced_cluster_writes_each_backup(autojump_clock
         assert {pods["a"].status().leader} == {backup.node_id for backup, _ in written}
 
 
+@pytest.mark.parametrize(("history_bytes", "count"), [(1, 0), (10**6, 3)])
+async def test_a_cluster_keeps_the_last_minutes_backups_if_they_fit(clock, tmp_path, location, history_bytes, count):
+    """The names say that four backups were written a minute apart. The last one may be kept as an hourly backup."""
+    disk = {"data_dir": tmp_path / "data"}
+    await deploy(location, None, 15, **disk)
+    (first,) = generations_in(list_backups(location))
+    start = first.created.replace(second=0) - timedelta(minutes=10 if first.created.minute < 10 else 4)
+    start -= timedelta(minutes=4 if start.minute > 55 else 0)
+    earlier = [first._replace(position=1, created=start + timedelta(minutes=minute)).name for minute in range(4)]
+    for name in earlier:
+        shutil.copy(location / first.name, location / name)
+    await deploy(location, None, 20, settings=Settings(backups_kept=1, backup_history_bytes_max=history_bytes), **disk)
+    assert count == len(set(earlier[:3]) & set(list_backups(location)))
+
+
 async def test_the_golden_location_is_restored_with_its_secret_only(clock, monkeypatch, location):
     """It also has an expired permit, and a later backup from a displaced cluster."""
-    monkeypatch.setattr(hashlib, "scrypt", SCRYPT)
+    monkeypatch.setattr(hashlib, "pbkdf2_hmac", PBKDF2)
     shutil.copytree(GOLDEN, location)
     assert [WAITS, 20] == [await deploy(location, NEW), await deploy(location, OLD)]

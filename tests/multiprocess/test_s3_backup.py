@@ -398,33 +398,23 @@ def test_an_upload_appears_only_once_it_is_complete(server, bucket, monkeypatch,
             assert chunks == list(reader.chunks())
 
 
-def test_the_restore_command_rolls_back_to_a_listed_backup(server, bucket, run):
+def test_the_restore_command_rolls_back_to_a_listed_backup_and_allows_a_new_secret(server, bucket, run, monkeypatch):
     def replikv(*args):
         command = [sys.executable, "-m", "replikv", "restore", "--location", f"s3://{bucket}/shop", *args]
         done = subprocess.run(command, env=os.environ | server.variables(bucket), capture_output=True, check=False)
         assert (0, b"") == (done.returncode, done.stderr)
         return done.stdout.decode().splitlines()
 
+    monkeypatch.setenv("REPLIKV_SECRET", "the first cluster's secret")
     for discount in ("10", "20"):
         program = run(ONLY_AT_EXIT)
         program.started()
         program.call("put", "discount", discount)
         program.exit()
-    replikv(replikv()[0])
-    assert {"discount": "10"} == run(ONLY_AT_EXIT).started()
-
-
-def test_a_new_secret_needs_the_flag(server: Server, bucket: str, run: Run, monkeypatch) -> None:
-    monkeypatch.setenv("REPLIKV_SECRET", "the first cluster's secret")
-    program = run(ONLY_AT_EXIT)
-    program.started()
-    program.call("put", "discount", "10")
-    program.exit()
     monkeypatch.setenv("REPLIKV_SECRET", "the second cluster's secret")
     program = run(ONLY_AT_EXIT)
     program.blocked("--allow-new-secret")
-    command = [sys.executable, "-m", "replikv", "restore", "--location", f"s3://{bucket}/shop", "--allow-new-secret"]
-    subprocess.run(command, env=os.environ | server.variables(bucket), check=True)
+    replikv(replikv()[0], "--allow-new-secret")
     assert {"discount": "10"} == program.started()
 
 

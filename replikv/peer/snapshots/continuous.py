@@ -263,28 +263,31 @@ class ContinuousBackup:
 
     async def _save_displaced(self, listing: Listing, origin: str, wanted: int) -> StorageError:
         """Back up a cluster that does not own the location, if it once did, and return the error to report."""
-        name = self.location.name
-        if (epoch := listing.former_epoch()) is None:
-            return StorageError(
-                f"{name} belongs to another cluster (origin {listing.own[-1].origin[:8]}): if that cluster replaces"
-                " this one, stop this one; otherwise, give each its own location, or move the other cluster's files"
-                " away"
+        name, epoch = self.location.name, listing.former_epoch()
+        owned = f"{name} belongs to another cluster (origin {listing.own[-1].origin[:8]})"
+        if listing.is_paused:
+            reason = (
+                "a restore is pending: to finish it, stop all peers, move their data directories aside and start them;"
+                f" to keep the current data, run 'replikv restore --cancel --location {name}'"
             )
+        elif epoch is None:
+            reason = (
+                f"{owned}: if that cluster replaces this one, stop this one; otherwise, give each its own location, or"
+                " move the other cluster's files away"
+            )
+        else:
+            reason = (
+                f"{owned}, so this one writes *.displaced.backup files, which are not restored automatically: stop this"
+                " cluster if the other one replaces it; otherwise, give each its own location"
+            )
+        if epoch is None:
+            return StorageError(reason)
         # This cluster has outlived its successor, whose final backup thus misses writes.
         await self._remove(listing.stopped)
         newest = newest_backup(each for each in listing.own + listing.displaced if each.origin == origin)
         if self._is_behind(newest, wanted):
             await self._write(listing, epoch, origin, newest, is_displaced=True)
-        if listing.is_paused:
-            return _DisplacedError(
-                "a restore is pending: to finish it, stop all peers, move their data directories aside and start them;"
-                f" to keep the current data, run 'replikv restore --cancel --location {name}'"
-            )
-        return _DisplacedError(
-            f"{name} belongs to another cluster (origin {listing.own[-1].origin[:8]}), so this one writes"
-            " *.displaced.backup files, which are not restored automatically: stop this cluster if the other one"
-            " replaces it; otherwise, give each its own location"
-        )
+        return _DisplacedError(reason)
 
     def _is_behind(self, newest: Generation | None, wanted: int) -> bool:
         """Take note of this cluster's newest backup, and return whether it ends before the position ``wanted``."""
