@@ -479,7 +479,7 @@ def test_a_pickled_settings_object_is_a_frozen_copy():
 
 
 @pytest.mark.slow
-def test_a_process_that_imports_the_module_afresh_reads_the_defaults_until_it_starts_the_cluster(project):
+def test_a_process_that_imports_the_module_afresh_has_a_snapshot_until_it_starts_the_cluster(project):
     """This is how joblib starts its workers."""
     project.join().store["settings/discount"] = 15
     program = """
@@ -488,6 +488,7 @@ def test_a_process_that_imports_the_module_afresh_reads_the_defaults_until_it_st
         def read():
             before = settings.discount
             cluster.start()
+            cluster.store["settings/discount"] = 20
             note("read", discounts=[before, settings.discount])
 
         if __name__ == "__main__":
@@ -496,4 +497,4 @@ def test_a_process_that_imports_the_module_afresh_reads_the_defaults_until_it_st
     """
     project.write(CLUSTER, SETTINGS, program)
     assert 0 == project.start("python shop.py").wait(DEADLINE_S)
-    assert [[0, 15]] == [note["discounts"] for note in project.notes("read")]
+    assert [[15, 20]] == [note["discounts"] for note in project.notes("read")]
