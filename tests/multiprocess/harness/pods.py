@@ -45,11 +45,12 @@ class Pod:
             "XDG_RUNTIME_DIR": str(directory),
             "PYTHONPATH": os.pathsep.join([str(source), str(PROGRAMS_DIR)]),
         }
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith("REPLIKV_")}
         with self._log.open("wb") as log:
             self.process = subprocess.Popen(
                 [*command, "pod_app:app"],
                 cwd=directory,
-                env={**os.environ, **variables, **own},
+                env={**inherited, **variables, **own},
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
