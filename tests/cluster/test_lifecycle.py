@@ -576,7 +576,7 @@ async def test_arguments_that_contradict_the_disk_are_refused(
     async with Cluster("a", members=members, data_dir=tmp_path, transport=MemoryTransport()):
         pass
     with pytest.raises(ConfigurationError) as caught:
-        async with Cluster(data_dir=tmp_path, transport=MemoryTransport(), **arguments):  # type: ignore[arg-type]  # by name
+        async with Cluster(data_dir=tmp_path, join=False, transport=MemoryTransport(), **arguments):  # type: ignore[arg-type]  # by name
             pytest.fail("entered")
     for word in (*named, str(tmp_path)):
         assert word in str(caught.value)

@@ -12,7 +12,7 @@ from replikv import UnavailableError
 @pytest.mark.parametrize("alone_s", [30, slow(600)])
 async def test_a_lone_peer_logs_the_missing_members_once(autojump_clock: trio.abc.Clock, alone_s: int) -> None:
     """It logs one line a few seconds after it starts, and another once there is a leader."""
-    async with running("abc", absent="abc") as peers:
+    async with running("abc", absent="abc", join=False) as peers:
         with structlog.testing.capture_logs() as logs:
             await peers.start("a")
             await trio.sleep(3)

@@ -87,7 +87,9 @@ class Hosts:
         with trio.fail_after(60):
             async with trio.open_nursery() as starting:
                 for name in names:
-                    place = {"address": f"memory-{name}"} if "join" in arguments else {"members": self._members}
+                    place = {"members": self._members, "join": False}  # some tests start only a majority
+                    if "join" in arguments:
+                        place = {} if "members" in arguments else {"address": f"memory-{name}"}
                     given = {"node_id": name, "data_dir": self._directory / name, **place, **arguments}
                     cluster = package.Cluster(transport=replikv.MemoryTransport(self.network), settings=chosen, **given)
                     starting.start_soon(self._nursery.start, self._run, name, package, cluster, program)

@@ -131,7 +131,7 @@ async def test_doctor_reports_a_member_with_the_wrong_secret() -> None:
         async with contextlib.AsyncExitStack() as stack:
             peers = [
                 await stack.enter_async_context(
-                    Cluster(node_id, members=members, transport=TcpTransport(secret=secret), settings=QUICK)
+                    Cluster(node_id, members=members, join=False, transport=TcpTransport(secret=secret), settings=QUICK)
                 )
                 for node_id, secret in (("a", SECRET), ("b", SECRET), ("c", OTHER))
             ]

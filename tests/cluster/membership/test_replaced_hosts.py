@@ -66,7 +66,7 @@ async def test_a_replaced_host_stops_although_the_leader_runs_the_previous_relea
         await hosts.elect("a")
         await hosts.kill("c")
         members = addresses("abc")
-        await hosts.start("c", members=members | {"c": "memory-n"}, data_dir=tmp_path / "successor")
+        await hosts.start("c", members=members | {"c": "memory-n"}, join=True, data_dir=tmp_path / "successor")
         await hosts["c"].wait_ready()
         transport = replikv.MemoryTransport(hosts.network)
         old = replikv.Cluster("c", members=members, data_dir=tmp_path / "c", transport=transport)

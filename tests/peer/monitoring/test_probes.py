@@ -18,7 +18,7 @@ async def until_ready(cluster: Cluster) -> None:
 
 async def test_a_peer_is_ready_while_it_can_serve(autojump_clock: trio.abc.Clock) -> None:
     """It is healthy throughout, but not ready before the first election or while it is partitioned."""
-    async with running("abc", absent="bc") as peers:
+    async with running("abc", absent="bc", join=False) as peers:
         first = peers["a"]
         await trio.sleep(30.0)
         assert (True, False) == (first.healthy(), first.ready())
