@@ -141,7 +141,7 @@ async def test_a_large_map_is_saved_less_often_and_completely_at_shutdown(autoju
 async def test_several_generations_are_kept_but_not_all(autojump_clock, location):
     location.mkdir()
     (location / "notes.txt").touch()
-    async with Cluster("a", backup=location) as cluster:
+    async with Cluster("a", backup=location, settings=Settings(backup_history_bytes_max=1)) as cluster:
         for number in range(10):
             await cluster.store.put("number", number)
             await trio.sleep(4)

@@ -35,7 +35,7 @@ def start(tmp_path, location):
         cwd = tmp_path / (directory or str(len(processes)))
         cwd.mkdir(exist_ok=True)
         settings = {"backup_interval_s": 0.2, "cluster_name": "shop"}
-        variables["REPLIKV_BACKUP"] = str(location)
+        variables = {"REPLIKV_DATA_DIR": "data", **variables, "REPLIKV_BACKUP": str(location)}
         processes.append(ReleaseProcess("backed_up.py", source, cwd=cwd, variables=variables, **settings))
         return processes[-1]
 
@@ -84,7 +84,7 @@ def test_backups_continue_throughout_a_rolling_upgrade(start, released, location
         assert [[0, []]] * 3 == [call(process, "health") for process in processes.values()]
     for process in processes.values():
         process.kill()
-    assert dict.fromkeys("abc", "upgraded") == initial_map(start(CURRENT))
+    assert dict.fromkeys("abc", "upgraded") == initial_map(start(CURRENT, REPLIKV_SECRET=hosts["a"]["REPLIKV_SECRET"]))
 
 
 CLOSES_AT_EXIT = """
