@@ -95,7 +95,7 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
-    if not {"REPLIKV_MEMBERS", "REPLIKV_JOIN"} & os.environ.keys():
+    if not (os.environ.get("REPLIKV_MEMBERS") or os.environ.get("REPLIKV_JOIN")):
         sys.exit(__doc__)
     notify_unready()
     asyncio.run(main())

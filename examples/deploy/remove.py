@@ -25,7 +25,7 @@ async def main(node: str, members: str, nodes: list[str]) -> str | None:
     addresses = dict(member.split("=") for member in members.split(","))
     address = os.environ.get("REPLIKV_ADDRESS") or addresses[node]
     listen = os.environ.get("REPLIKV_LISTEN") or address
-    join = os.environ.get("REPLIKV_JOIN", ",".join(addresses.values())).split(",")
+    join = (os.environ.get("REPLIKV_JOIN") or ",".join(addresses.values())).split(",")
     name, error = f"{node}-remove", None
     try:
         async with Cluster(
@@ -43,6 +43,6 @@ async def main(node: str, members: str, nodes: list[str]) -> str | None:
 
 
 if __name__ == "__main__":
-    if len(sys.argv) < 2 or not {"REPLIKV_NODE", "REPLIKV_MEMBERS"} <= os.environ.keys():
+    if len(sys.argv) < 2 or not (os.environ.get("REPLIKV_NODE") and os.environ.get("REPLIKV_MEMBERS")):
         sys.exit(__doc__)
     sys.exit(trio.run(main, os.environ["REPLIKV_NODE"], os.environ["REPLIKV_MEMBERS"], sys.argv[1:]))
