@@ -3,7 +3,7 @@
 import sys
 from collections.abc import Mapping
 
-from replikv.cli.importing.running import entries_of
+from replikv.cli.importing.listing import entries_of
 from replikv.control.client import ControlClient
 from replikv.live_settings.declarations import Declaration, prefixes_of
 from replikv.live_settings.index import BindingIndex

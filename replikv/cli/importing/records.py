@@ -11,7 +11,7 @@ from typing import Final
 
 from replikv.cli.importing.bound_fields import parents_of
 from replikv.cli.importing.document import SEPARATOR, is_versioned
-from replikv.cli.importing.running import entries_of
+from replikv.cli.importing.listing import entries_of
 from replikv.cli.importing.side_effects import examples
 from replikv.control.client import ControlClient
 from replikv.errors import EncodingError

@@ -78,12 +78,11 @@ def _entries(kind: type[SafeLoader], data: bytes, flatten: bool, stays_whole: St
     line: int | None = None
     try:
         loader = kind(data)
-        if not loader.check_node():
+        if not loader.check_node() or (root := loader.get_node()) is None:
             return
-        root = loader.get_node()
-        if loader.check_node():
+        if loader.check_node() and (second := loader.get_node()) is not None:
             raise EncodingError(
-                f"line {_line(loader.get_node())}: the file has several YAML documents, and the second"
+                f"line {_line(second)}: the file has several YAML documents, and the second"
                 " starts here; merge them into one, or import each from a file of its own"
             )
         if not isinstance(root, MappingNode):
