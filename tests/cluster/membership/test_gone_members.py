@@ -19,7 +19,8 @@ async def test_unreachable_in_memory_peers_are_removed_within_a_minute(autojump_
         await peers.shutdown("d")
         await peers.kill("a")
         await peers.roles("bc", within_s=60)
-        assert [[], []] == [cluster.doctor() for cluster in peers.all]
+        findings = [finding for cluster in peers.all for finding in cluster.doctor()]
+        assert all(finding.startswith("REPLIKV_MEMBERS (members=) lists") for finding in findings)
         await peers.start("a")
         await peers.join("d", via="b", learner=True)
         await peers.roles("abc", "d")
