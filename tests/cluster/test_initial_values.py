@@ -203,8 +203,12 @@ print(shop.discount, shop.password.get_secret_value(), len(os.listdir("/dev/fd")
 
 @pytest.mark.slow
 @pytest.mark.posix("sends signals")
-def test_a_command_beside_the_previous_release_is_warned_only_if_the_server_is_paused(tmp_path_factory):
-    variables = os.environ | {"PYTHONPATH": str(check_out(LATEST, tmp_path_factory.mktemp("released") / "source"))}
+@pytest.mark.slow_cases(first=1)
+@pytest.mark.parametrize("release", ["current", "previous"])
+def test_a_command_gets_the_servers_secrets_and_is_warned_only_if_the_server_is_paused(release, tmp_path_factory):
+    variables = dict(os.environ)
+    if release == "previous":
+        variables["PYTHONPATH"] = str(check_out(LATEST, tmp_path_factory.mktemp("released") / "source"))
     command = [sys.executable, "-c", APPLICATION + SERVER]
     with subprocess.Popen(command, env=variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as server:
         try:
