@@ -62,7 +62,7 @@ spec:
               value: "[$(POD_IP)]:7001"
             - name: REPLIKV_JOIN
               value: shop-peers:7001
-            - name: REPLIKV_EXPECT # pods needed to bootstrap; at most `replicas`
+            - name: REPLIKV_EXPECT # pods needed to bootstrap; at most `replicas`; above 1, writes need two pods
               value: "3"
             - name: REPLIKV_ZONE # spread the votes over nodes, so that losing one node does not lose the quorum
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}

@@ -100,7 +100,7 @@ class Cluster(ClusterBase):
             lost its disk cannot rejoin until it is removed.
         expect: An alternative to ``members`` for processes with random names. If none of the processes at the ``join``
             addresses belongs to a cluster, they bootstrap one as soon as at least this many are present and every
-            address responds. See docs/kubernetes.md.
+            address responds. Above 1, writes wait while only one member could store them. See docs/kubernetes.md.
         learner: Join as a learner, and remain one unless explicitly promoted.
         data_dir: The directory for the log and snapshots. If omitted, the peer keeps its data in memory. It then loses
             its copy when it stops. After a restart, it rejoins a running cluster under the same ID, as a learner, and

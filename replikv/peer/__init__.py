@@ -13,6 +13,7 @@
 - A member's attributes and its kind: ``membership/attributes.py``.
 - How long a peer has been without a leader: ``leader_contact.py``.
 - Which members vote, and when one is replaced or removed: ``membership/voters.py``.
+- When writes wait for a second pod: ``membership/copies.py``.
 - What a running member tells the others without using a revision: ``membership/announcements.py``.
 - Where the leader runs, and what an idle peer skips: ``placement.py`` and ``quiescence.py``.
 - Confirming a linearizable read: ``requests/read_index.py``.

@@ -275,6 +275,7 @@ async def test_pods_that_were_wrongly_unlisted_rejoin_the_recovered_cluster(auto
             await until(pods["c"].ready, RECOVERY_S)
             pods.start("d")
             await pods["c"].store.put("discount", 30)
+            await until(pods["d"].ready, RECOVERY_S)
         pods.listed[:] = "abcd"
         await until(lambda: [30] * 4 == [worker.store["discount"] for worker in pods.all], 60)
         await pods.check(30)

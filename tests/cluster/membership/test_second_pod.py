@@ -89,19 +89,21 @@ async def test_stopping_all_pods_is_quick_and_ends_with_a_complete_backup(autoju
                     with lease.cleanup(), contextlib.suppress(UnavailableError):
                         await store.put("stopped", True)
 
-    async with deployment(tmp_path, backup=tmp_path / "backups") as pods, trio.open_nursery() as nursery:
+    async with deployment(tmp_path, backup=tmp_path / "backups") as pods:
         await pods.begin(workers=2)
         first, second = pods.workers["a"]
-        await nursery.start(hold, first.lock("x", ttl_s=3600))
-        nursery.start_soon(hold, second.lock("x", ttl_s=3600), trio.TASK_STATUS_IGNORED)
-        await nursery.start(hold, ServiceRegistry(second.store).register("api", "a:80"))
-        nursery.start_soon(clean_up, first.store)
-        await trio.sleep(0.5)
-        await first.store.put("discount", 20)
-        for names in order:
-            with trio.fail_after(QUICK.shutdown_timeout_s / 3):
-                await pods.stop(names)
-        pods.forget("abc")
+        async with trio.open_nursery() as nursery:
+            await nursery.start(hold, first.lock("x", ttl_s=3600))
+            nursery.start_soon(hold, second.lock("x", ttl_s=3600), trio.TASK_STATUS_IGNORED)
+            await nursery.start(hold, ServiceRegistry(second.store).register("api", "a:80"))
+            nursery.start_soon(clean_up, first.store)
+            await trio.sleep(0.5)
+            await first.store.put("discount", 20)
+            for names in order:
+                with trio.fail_after(QUICK.shutdown_timeout_s / 3):
+                    await pods.stop(names)
+            pods.forget("abc")
+            nursery.cancel_scope.cancel()
 
         pods.start("def")
         await pods.check(20)
