@@ -26,7 +26,7 @@ GOLDEN = Path(__file__).parents[1] / "storage/golden"
 MEMBERS = {name: f"{name}:7000" for name in "abc"}
 KINDS = {
     "pods": {},
-    "members": {"members": MEMBERS, "join": (), "expect": None, "ephemeral": None, "workers": False},
+    "members": {"members": MEMBERS, "join": False, "expect": None, "ephemeral": None, "workers": False},
     "hosts": {"members": MEMBERS, "join": True, "expect": None, "ephemeral": None},
     "memory": {"members": MEMBERS, "join": True, "expect": None, "ephemeral": None, "workers": False, "data_dir": None},
 }

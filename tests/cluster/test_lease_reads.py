@@ -89,7 +89,7 @@ async def test_followers_with_a_shorter_election_timeout_disable_lease_reads(aut
     The leader therefore confirms each read with a majority.
     """
     settings = Settings(lease_reads=True)
-    async with running("abc", absent="abc", settings=settings) as peers:
+    async with running("abc", absent="abc", join=False, settings=settings) as peers:
         await peers.start("a", settings=dataclasses.replace(settings, election_timeout_s=10.0))
         for node_id in "bc":
             await peers.start(node_id)

@@ -51,8 +51,8 @@ async def test_a_terminated_service_is_unlisted(number: signal.Signals, tmp_path
     with trio.fail_after(60):
         async with (
             trio.open_nursery() as nursery,
-            Cluster("a", members=members, data_dir=tmp_path / "a") as a,
-            Cluster("b", members=members, data_dir=tmp_path / "b"),
+            Cluster("a", members=members, join=False, data_dir=tmp_path / "a") as a,
+            Cluster("b", members=members, join=False, data_dir=tmp_path / "b"),
         ):
             await a.store.put("config/greeting", "good day")
             process = await nursery.start(run)
