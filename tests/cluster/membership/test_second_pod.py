@@ -1,15 +1,20 @@
 """With ``expect`` above 1, a write is acknowledged only once two pods have it."""
 
 import contextlib
+from functools import partial
 
 import pytest
 import trio
+from support.mixed_releases import mixed_cluster, release
 from support.pods import QUICK, deployment
 from support.polling import until
+from support.releases import LATEST
+from support.simulated import can_write, machines, start
 from support.tiers import long
 
 from replikv import ClusterClosedError, UnavailableError
 from replikv.peer.monitoring.restores import RestoreMark
+from replikv.raft.reconfiguration import membership_at
 from replikv.recipes import ServiceRegistry
 
 HELD = "held back until a second pod can store them, because only a can now"
@@ -132,3 +137,61 @@ async def test_a_second_pod_votes_even_if_voters_max_is_one(autojump_clock, tmp_
         pods.change_settings(voters_max=1)
         await pods.begin()
         assert 2 == len(pods.voters())
+
+
+@pytest.mark.parametrize("writer", [0, long(1)])
+def test_no_write_follows_the_entry_that_demotes_the_second_pod(writer):
+    """The leader would commit it alone, once it has applied that entry. The simulator counts each write's copies."""
+
+    async def write(process):
+        while True:
+            with trio.move_on_after(0.001):
+                await process.cluster.store.put("discount", 20)
+
+    with machines(start="expect", ephemeral=True, peers=2, outage="hung") as (simulation, hosts):
+        leader, leaving = hosts = start(simulation, hosts)
+        raft = leader.node.raft
+        assert can_write(simulation, hosts[writer])
+        before = raft.pending_membership_index
+        hosts[writer].processes[0].spawn(write)
+        leaving.delete(gracefully=True)
+
+        def has_stored_demotion():
+            index, match = raft.pending_membership_index, raft.tracker.progress[leaving.node_id].match
+            return before < index <= match and len(membership_at(raft, index).voters) == 1
+
+        assert simulation.advance_until(has_stored_demotion, 1.0, 0.0001)
+        leaving.cut_power()
+        simulation.advance(0.05)
+        assert {leader.node_id} == raft.membership.voters
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("last", [long("a"), "c"])
+async def test_only_a_last_pod_of_this_release_holds_writes_back(autojump_clock, tmp_path, last):
+    """Pod "a" and the learner "w" run the previous release. The pods are rolled back in the end."""
+    old = release(LATEST)
+    pod = {"join": ["memory-a", "memory-b", "memory-c"], "expect": 3, "ephemeral": True}
+    learner = {"join": pod["join"], "learner": True, "data_dir": None}
+    async with mixed_cluster(tmp_path) as hosts:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(hosts.start, "a", old, **pod))
+            nursery.start_soon(partial(hosts.start, "bc", **pod))
+        await hosts.start("w", old, **learner)
+        await hosts.start("x", **learner)
+        await hosts.elect(last)
+        others = "abc".replace(last, "")
+        for name in others:
+            await hosts.stop(name)
+        for name in "wx":
+            with pytest.raises(Exception, match="nothing was changed") if last == "c" else contextlib.nullcontext():
+                await hosts[name].store.put("discount", 20)
+
+        await hosts.start(others, old, **pod)
+        await hosts["w"].store.put("discount", 30)
+        await hosts.stop(last)
+        await hosts.start(last, old, **pod)
+        await hosts.elect(last)
+        for name in others:
+            await hosts.stop(name)
+        await hosts["x"].store.put("discount", 40)
