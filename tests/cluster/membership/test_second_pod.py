@@ -148,8 +148,8 @@ def test_no_write_follows_the_entry_that_demotes_the_second_pod(writer):
             with trio.move_on_after(0.001):
                 await process.cluster.store.put("discount", 20)
 
-    with machines(start="expect", ephemeral=True, peers=2, outage="hung") as (simulation, hosts):
-        leader, leaving = hosts = start(simulation, hosts)
+    with machines(start="expect", ephemeral=True, peers=2, outage="hung") as (simulation, created):
+        leader, leaving = hosts = start(simulation, created)
         raft = leader.node.raft
         assert can_write(simulation, hosts[writer])
         before = raft.pending_membership_index
