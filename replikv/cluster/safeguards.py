@@ -27,8 +27,8 @@ def check_start(config: ClusterConfig, data_dir: Path | None) -> None:
     if not (config.address or config.members or config.allows_single_host) and is_pod_process():
         raise ConfigurationError(
             "this Kubernetes pod has no address, so each replica would run a separate cluster with its own settings and"
-            " locks; set REPLIKV_MEMBERS or REPLIKV_ADDRESS as in docs/kubernetes.md or, if there is only ever one pod,"
-            " set REPLIKV_SINGLE_HOST=true and keep REPLIKV_DATA_DIR on a persistent volume"
+            " locks; set REPLIKV_MEMBERS, or REPLIKV_ADDRESS and REPLIKV_JOIN, as in docs/kubernetes.md or, if there is"
+            " only ever one pod, set REPLIKV_SINGLE_HOST=true and keep REPLIKV_DATA_DIR on a persistent volume"
         )
     if blank:
         get_logger("startup").warning("blank variable ignored", reason=blank)

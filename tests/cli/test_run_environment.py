@@ -1,7 +1,6 @@
 """Which environment variables ``replikv run`` reads, and how its members join."""
 
 import argparse
-import socket
 from pathlib import Path
 
 import pytest
@@ -43,7 +42,19 @@ def test_the_variables_describe_the_peer_in_their_directory(peer, words):
 
 def test_without_any_directory_the_peer_uses_the_default_one(peer):
     runner = peer()._runner
-    assert (Path(".replikv/local").absolute(), socket.gethostname()) == (runner.data_dir, runner.config.node_id)
+    assert (Path(".replikv/local").absolute(), True) == (runner.data_dir, runner.config.single_host)
+
+
+@pytest.mark.parametrize("variables", [{}, {"DATA_DIR": "data"}])
+async def test_the_peer_of_a_single_host_directory_keeps_its_secret_and_serves_commands(peer, variables):
+    """On its own, it would listen at the recorded address without the generated secret."""
+    with trio.fail_after(60):
+        async with Cluster.from_env(data_dir="data", settings=SMALL) as application:
+            await application.store.put("n", 1)
+        async with peer("--data-dir", "data", **variables) as cluster:
+            assert cluster._runner.config.single_host
+            async with Cluster.from_env(data_dir="data", settings=SMALL).connect() as command:
+                assert 2 == await command.store.increment("n")
 
 
 @pytest.mark.parametrize("directory", ["data", "scratch"])

@@ -20,19 +20,29 @@ from replikv.cluster.workers.slots import acquire_slot, all_slots_free, open_loc
 from replikv.cluster.workers.sockets import SocketFileTransport, remove_peer_sockets
 from replikv.errors import ConfigurationError, StorageError
 from replikv.process.logs import get_logger
-from replikv.storage.base import StorageFullError
+from replikv.storage.base import Identity, StorageFullError
 from replikv.storage.filesystem import TEMPORARY_SUFFIX, OsFileSystem, storage_error
 from replikv.storage.meta import read_meta
 from replikv.storage.ownership import open_file
 from replikv.storage.socket_files import HOST
 from replikv.transport.tcp import TcpTransport
 
-__all__ = ["acquire_local_slot"]
+__all__ = ["acquire_local_slot", "is_local"]
 
 RANGES: Final = range(10240, 19968, 128)
 """The first port of each candidate range. All ranges lie above common server ports and below the ephemeral ports."""
 
 FORMAT: Final = 1
+
+_FILE: Final = Path("workers", "local.json")
+
+
+def is_local(data_dir: Path, identity: Identity) -> bool:
+    """Return whether the peer with this identity last ran as a single-host cluster. Blocks."""
+    try:
+        return bool(json.loads((data_dir / _FILE).read_bytes())["address"] == identity.address)
+    except OSError, ValueError, KeyError:
+        return False
 
 
 def acquire_local_slot(
@@ -42,7 +52,7 @@ def acquire_local_slot(
 
     Cleanup is pushed onto ``held``.
     """
-    path = data_dir / "workers" / "local.json"
+    path = data_dir / _FILE
     try:
         with contextlib.closing(open_lock(path.parent)) as choosing:
             while not choosing.try_lock():  # other processes hold this lock for only a few milliseconds
