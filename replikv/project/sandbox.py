@@ -31,8 +31,9 @@ KEEP_VARIABLE: Final = "REPLIKV_TEST_KEEP_ENV"
 _BLANKED: Final = ("MEMBERS", "JOIN", "ADDRESS", "LISTEN", "EXPECT", "LEARNER", "EPHEMERAL", "BACKUP")
 """The variables that lead to other hosts or to a backup location, and those that are invalid without the former."""
 
-_opened: Final[list[str]] = []
-"""The sandboxes that this process has opened, in case a test clears the environment."""
+_opened: Final[list[tuple[str, dict[str, str]]]] = []
+"""The description of each sandbox that this process has opened, and the variables that it replaced. A test may clear
+the environment, or restore it to how it was before."""
 
 
 class Sandbox(NamedTuple):
@@ -60,7 +61,7 @@ def current_sandbox() -> Sandbox | None:
     """
     if not _opened and (roots := _roots_of_test_runner()):
         open_sandbox(roots)
-    if not (text := _opened[-1] if _opened else os.environ.get(VARIABLE)):
+    if not (text := _opened[-1][0] if _opened else os.environ.get(VARIABLE)):
         return None
     directory, roots, temporary = json.loads(text)
     return Sandbox(Path(directory), [*map(Path, roots)], [*map(Path, temporary)])
@@ -69,6 +70,8 @@ def current_sandbox() -> Sandbox | None:
 def read_variable(name: str) -> str | None:
     """Return the value of an environment variable, or None if it is not set or holds a test run's placeholder."""
     value, sandbox = os.environ.get(name), os.environ.get(VARIABLE)
+    if _opened and sandbox != _opened[-1][0] and value == _opened[-1][1].get(name):
+        return None  # the sandbox was opened inside ``mock.patch.dict(os.environ)``, which has brought the value back
     return None if sandbox and value == _placeholders(json.loads(sandbox)[0]).get(name) else value
 
 
@@ -135,7 +138,7 @@ def open_sandbox(roots: Iterable[Path], temporary: Iterable[Path] = ()) -> Calla
     variables[VARIABLE] = description
     inherited = {name: os.environ[name] for name in variables if name in os.environ}
     os.environ.update(variables)
-    _opened.append(description)
+    _opened.append((description, inherited))
 
     def close() -> None:
         _opened.pop()

@@ -2,6 +2,7 @@
 
 import os
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from support.projects import SMALL, Shop, project, python  # noqa: F401
@@ -61,6 +62,17 @@ def test_a_variable_that_a_test_sets_counts_without_bringing_back_the_others(beg
     with Cluster.from_env(settings=SMALL) as cluster:
         cluster.store["key"] = 1
     assert ["own"] == os.listdir()
+
+
+def test_a_patch_that_restores_the_environment_does_not_bring_back_the_inherited_values(begin_run, monkeypatch):
+    """Under unittest, the sandbox opens when replikv is first imported, which may be inside such a patch."""
+    for name, value in PRODUCTION.items():
+        monkeypatch.setenv(name, value)
+    with mock.patch.dict(os.environ, FEATURE="1"):
+        begin_run()
+    with Cluster.from_env(settings=SMALL) as cluster:
+        cluster.store["key"] = 1
+    assert [] == os.listdir()
 
 
 def test_a_test_run_can_keep_its_variables_also_for_its_workers(begin_run):
