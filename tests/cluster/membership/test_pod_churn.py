@@ -87,4 +87,6 @@ async def test_the_data_survives_pod_churn_and_fencing_tokens_keep_increasing(au
             await trio.sleep(0.1)
             await chance.choice(disturbances)(names)
             await trio.sleep(NOTICED_S)
+            await pods.ready(45)
+            churn.create(max(0, 2 - len(pods.listed)))  # a single pod accepts no writes
             await pods.check(step, within_s=45)

@@ -148,12 +148,9 @@ def recovery(trial: Trial) -> None:
     *victims, survivor = trial.start()
     trial.put(survivor, 2)
     trial.advance(2 * trial.site.settings.backup_interval_s)
-    backed_up = set(trial.acknowledged)
     for host in victims:
         trial.lose_disk(host)
     _await_recovery(trial)
-    if survivor.deleted:  # it acknowledges writes alone until a new pod has been promoted
-        trial.excuse(trial.acknowledged_before_fault - backed_up, Exemption.LOST_PODS)
 
 
 @scenario("recovery-of-two", "quorum recovered", "snapshot installed", **PODS, peers=4)
