@@ -31,15 +31,15 @@ TABLE = """
            file  redeploy  lost_disk  earlier  new_location  recover  auto_recover  clear  compact
 plain      old   new       new        old      old           new      new           gone   new
 typed      old   new       new        old      old           new      new           gone   new
-expiring   old   new       new        old      old           new      gone          gone   new
-aged       old   new       new        old      old           new      gone          gone   new
+expiring   old   new       new        old      old           new      new           gone   new
+aged       old   new       new        old      old           new      new           gone   new
 leased     old   gone      new        old      old           new      gone          gone   new
 counter    old   new       new        old      old           new      new           gone   new
 revisions  gone  gone      gone       gone     gone          gone     gone          new    gone
 machine    old   new       new        old      old           new      new           new    new
 json       old   new       new        old      old           new      new           gone   new
 settings   old   new       new        old      old           new      new           gone   new
-temporary  old   new       new        old      old           new      gone          gone   new
+temporary  old   new       new        old      old           new      new           gone   new
 dependent  old   new       new        old      old           new      new           gone   new
 invalid    old   new       new        old      old           new      new           gone   new
 spoiled    old   new       new        old      old           new      new           gone   new

@@ -48,7 +48,6 @@ class Trial(Simulation):
         """The host that the fault has struck."""
         self.acknowledged: dict[str, int] = {}
         """Maps the key of each put that must survive to its revision."""
-        self.acknowledged_before_fault: set[str] = set()
         self.exemption: Exemption | None = None
         """The documented exception that the fault has led to, if any."""
         self._struck_at = math.inf
@@ -112,12 +111,6 @@ class Trial(Simulation):
     def exempt_disk(self, host: Host, exemption: Exemption) -> None:
         """Never lose this host's disk, because it has the only copy of the data."""
         self._last_copies[host] = exemption
-
-    def excuse(self, keys: set[str], exemption: Exemption) -> None:
-        """Allow the loss of these acknowledged puts."""
-        for key in keys:
-            del self.acknowledged[key]
-            self.exemption = exemption
 
     def wait(self, condition: Callable[[], object], what: str, step_s: float = POLL_S) -> None:
         """Advance time until ``condition`` holds. Raises ExemptError if the cluster is rightly unavailable."""
@@ -183,7 +176,6 @@ class Trial(Simulation):
         elif str(point) == self._target:
             self.log(f"FAULT: {self.fault.name} after {point}")
             self.fault.inject(self, process)
-            self.acknowledged_before_fault = set(self.acknowledged)
             self._struck_at, self._writers, self._written = self.now, set(), set()
 
     def _on_log_event(self, process: Process, event: str) -> None:
