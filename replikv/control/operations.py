@@ -145,6 +145,10 @@ class Operations:
             return store.entry(key).mod_revision if key in store else store.revision
         return None
 
+    async def increment(self, key: str, by: Any = 1) -> int:
+        """Add an integer to a key's value, as ``Store.increment`` does, and return the new value."""
+        return await self._cluster.store.increment(key, from_json(by))
+
     async def update(
         self, values: dict[str, Any], deleted: Sequence[str] | None = None, revisions: dict[str, int] | None = None
     ) -> int | None:

@@ -9,17 +9,15 @@ created from different sources of that period, the later one may therefore start
 """
 
 from datetime import UTC, datetime
-from typing import Final
 
 from replikv.machine.replica import NUMBERS_LEFT_OUT
+from replikv.storage.generations import POSITIONS_PER_S
 
 __all__ = ["revisions_to_skip"]
-
-REVISIONS_PER_S: Final = 1_000_000
 
 
 def revisions_to_skip(revision: int, saved: datetime | None = None) -> int:
     """Return how far to advance a map at this revision. ``saved`` is when it was written to a file, if known."""
     now = datetime.now(UTC).timestamp()
     age_s = 0.0 if saved is None else max(0.0, now - saved.timestamp())
-    return max(int(now * REVISIONS_PER_S) - revision, NUMBERS_LEFT_OUT + int(age_s * REVISIONS_PER_S))
+    return max(int(now * POSITIONS_PER_S) - revision, NUMBERS_LEFT_OUT + int(age_s * POSITIONS_PER_S))

@@ -389,17 +389,18 @@ async def test_an_export_never_moves_a_counter_back(running, export, load, in_fi
         assert in_file == await orders.get()
 
 
-async def test_a_counter_that_overtakes_the_file_during_the_import_keeps_its_value(running, tmp_path):
-    items = {f"counters/{number}": encode_value(3, 100) for number in range(20)}
+@pytest.mark.parametrize(("steps", "expected"), [([1, 100], 101), ([1] * 20, 30)], ids=["overtakes", "always-changes"])
+async def test_a_counter_that_changes_during_the_import_does_not_go_back(running, tmp_path, steps, expected):
+    remaining = steps[::-1]
+    items = {f"counters/{number}": encode_value(30, 100) for number in range(20)}
 
     def import_beside_application():
         with ControlClient(tmp_path / "live" / "control.sock") as peer:
             live, limits, call = LiveState(peer, items, (), {}, is_export=True), peer.call("limits"), peer.call
-            steps = [10, 1]
 
             def call_after_an_increment(name, **arguments):
-                if name == "update" and steps and "counters/7" in arguments["values"]:
-                    trio.from_thread.run(busy.increment, steps.pop())
+                if name == "update" and remaining and "counters/7" in arguments["values"]:
+                    trio.from_thread.run(busy.increment, remaining.pop())
                 return call(name, **arguments)
 
             peer.call = call_after_an_increment
@@ -408,7 +409,7 @@ async def test_a_counter_that_overtakes_the_file_during_the_import_keeps_its_val
     async with running() as cluster:
         busy = Counter(cluster.store, "7")
         await trio.to_thread.run_sync(import_beside_application)
-        assert dict.fromkeys(items, 3) | {"counters/7": 11} == dict(cluster.store.items())
+        assert dict.fromkeys(items, 30) | {"counters/7": expected} == dict(cluster.store.items())
 
 
 async def test_changed_lifetimes_are_reported(running, export, load):

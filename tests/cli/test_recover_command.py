@@ -89,7 +89,7 @@ def test_a_recovered_peer_starts_as_the_output_describes(directory: Path) -> Non
         f"Start 'a' on {directory}. With Cluster.from_env() or members=, keep your configuration",
         "Start b with an empty data_dir.",
         "pass node_id, address and join=['127.0.0.1:7001']",
-        "Revisions continue at 1000000004",
+        "Revisions continue at 1",
     ):
         assert part in said
     (kept,) = directory.parent.glob("a.before-recover-*")

@@ -13,7 +13,6 @@ from replikv import Cluster, MemoryNetwork, MemoryTransport, Settings, Unavailab
 from replikv.offline.recover import recover
 from replikv.offline.restore import export_map, import_map, restore
 
-
 SETTINGS = Settings(request_timeout_s=3)
 
 
@@ -54,6 +53,20 @@ async def test_fencing_tokens_keep_increasing(tmp_path, way, is_ahead_of_the_clo
     assert tokens[0] < tokens[1] < tokens[2]
 
 
+async def test_a_restore_from_a_location_continues_above_one_from_a_file(tmp_path):
+    tokens = []
+    async with Cluster("a", backup=tmp_path / "location") as cluster:
+        await cluster.store.put("key", 1)
+        await cluster.backup(tmp_path / "monday.backup")
+    restore(tmp_path / "monday.backup", tmp_path / "new", "a")
+    for data_dir in tmp_path / "new", None:
+        async with Cluster("a", data_dir=data_dir, backup=tmp_path / "location") as cluster:
+            tokens.append(await take_locks(cluster, 1))
+            assert 1 == cluster.store["key"]
+            await trio.sleep(5)
+    assert tokens[0] < tokens[1]
+
+
 async def test_members_that_are_restored_at_different_times_agree_on_higher_tokens(tmp_path):
     """The member whose name sorts first chooses them, and no write is acknowledged until a majority has its state."""
     members, backup, tokens = addresses("abc"), tmp_path / "monday.backup", []
@@ -70,7 +83,8 @@ async def test_members_that_are_restored_at_different_times_agree_on_higher_toke
                 peer = Cluster(name, data_dir=tmp_path / attempt / name, transport=transport, settings=SETTINGS)
                 peers.append(await stack.enter_async_context(peer))
                 if len(peers) == 1 or "a" not in order[: len(peers)]:
-                    with pytest.raises(UnavailableError):
+                    advice = "majority" if name == "a" else "repeat 'replikv restore'"
+                    with pytest.raises(UnavailableError, match=advice):
                         await peer.store.put("early", 1)
                 else:
                     tokens.append(await take_locks(peer, count))
@@ -81,7 +95,7 @@ async def test_members_that_are_restored_at_different_times_agree_on_higher_toke
     assert sorted(set(tokens)) == tokens
 
 
-async def test_a_member_that_is_restored_again_neither_discards_the_data_nor_accepts_writes(tmp_path, nursery):
+async def test_a_member_that_is_restored_again_neither_discards_the_data_nor_serves_requests(tmp_path, nursery):
     """Its log records no incarnation, like that of a member that may rejoin, but its snapshot has the backup."""
     members, network, backup = addresses("abc"), MemoryNetwork(), tmp_path / "good.backup"
     async with Cluster("old") as old:
@@ -104,6 +118,8 @@ async def test_a_member_that_is_restored_again_neither_discards_the_data_nor_acc
     async with restored("a") as again:
         with pytest.raises(UnavailableError):
             await again.store.put("key", "split")
+        with pytest.raises(UnavailableError):
+            await again.store.get("key")
         assert ("good", "bad") == (again.store["key"], await peers[1].store.get("key"))
     await peers[1].shutdown()
     with pytest.raises(WrongClusterError):

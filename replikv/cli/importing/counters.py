@@ -1,6 +1,7 @@
 """Moves the counters of a running cluster to an export's values, while the application may be incrementing them.
 
-Invariant: a counter only moves away from zero, and is written only at the revision at which that was checked.
+Invariant: a counter only moves away from zero, and is set only at the revision at which that was checked. One
+that changes too often for that is incremented by the difference instead.
 """
 
 import re
@@ -9,13 +10,13 @@ from typing import Any, Final
 
 from replikv.cli.importing.listing import entries_of
 from replikv.control.client import ControlClient
-from replikv.errors import ReplikvError
+from replikv.errors import ConfigurationError, ReplikvError
 from replikv.machine.json_values import from_json, to_json
 
 __all__ = ["advance_counters", "advances", "counter_label"]
 
-CONFLICTS_MAX: Final = 20
-"""How often to try to advance a counter that the application keeps incrementing."""
+CONFLICTS_MAX: Final = 3
+"""How often to try to set a counter that the application keeps incrementing."""
 
 _COUNTER: Final = re.compile(r"(.*)(?<![A-Za-z])counters/([^/]+)", re.DOTALL)
 """The key of a ``Counter``, with its scope and its name as groups."""
@@ -42,7 +43,16 @@ def advance_counters(peer: ControlClient, numbers: Mapping[str, int], batches: I
         if middle := len(keys) // 2:  # isolate the busy counters
             advance_counters(peer, numbers, (keys[:middle], keys[middle:]))
         elif not any(_try_to_advance(peer, numbers, keys) for _ in range(CONFLICTS_MAX)):
-            raise ReplikvError(f"{keys[0]!r} keeps changing, so stop the processes that increment it")
+            _increment(peer, keys[0], numbers[keys[0]])
+
+
+def _increment(peer: ControlClient, key: str, number: int) -> None:
+    entry = peer.call("get", key=key)
+    if type(current := from_json(entry["value"]) if entry else 0) is int and advances(current, number):
+        try:
+            peer.call("increment", key=key, by=to_json(number - current))
+        except ConfigurationError as exc:  # the peer runs 0.7.0
+            raise ReplikvError(f"{key!r} keeps changing, so stop the processes that increment it") from exc
 
 
 def _try_to_advance(peer: ControlClient, numbers: Mapping[str, int], keys: Sequence[str]) -> bool:

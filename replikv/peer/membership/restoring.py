@@ -1,8 +1,9 @@
-"""Gives a cluster that was restored from a backup location its initial voters before it accepts any write.
+"""Gives a cluster that was restored from a backup its initial voters before it accepts any write.
 
-One member restores the backup, and starts as the only voter (``bootstrap/seeding.py``). The others cannot vote from the
-start, because a majority of empty voters could elect one of themselves and discard the restored data. A write at that
-stage would be on a single disk, so the member accepts no commands while it has the ``RESTORING`` attribute.
+One member restores the backup, and starts as the only voter (``bootstrap/seeding.py``, ``offline/restore.py``).
+The others cannot vote from the start, because a majority of them could elect one of themselves and discard the restored
+state. A write at that stage would be on a single disk, so the member accepts no commands while it has the ``RESTORING``
+attribute.
 
 Once a majority of the intended voters has the data, the leader promotes all of them at once, and then drops the
 attribute. The cluster is then in the same state as after any bootstrap, even if some members are slow or down.
@@ -11,11 +12,11 @@ attribute. The cluster is then in the same state as after any bootstrap, even if
 import re
 from collections.abc import Collection
 
-from replikv.peer.membership.attributes import RESTORING, is_permanent_learner
+from replikv.peer.membership.attributes import RECOVERED, RESTORING, is_permanent_learner
 from replikv.raft.membership import ChangeKind, MemberChange, Membership
 from replikv.settings import Settings
 
-__all__ = ["awaited_learners", "plan_restore", "restorer", "restoring_attributes"]
+__all__ = ["awaited_learners", "is_restoring_file", "plan_restore", "restorer", "restoring_attributes"]
 
 
 def restoring_attributes(initial: Membership, settings: Settings) -> dict[str, str]:
@@ -26,6 +27,14 @@ def restoring_attributes(initial: Membership, settings: Settings) -> dict[str, s
 def restorer(membership: Membership) -> str:
     """Return the voter that has restored a backup, or an empty string if the cluster accepts writes."""
     return min((each for each in membership.voters if RESTORING in membership.members[each].attributes), default="")
+
+
+def is_restoring_file(membership: Membership) -> bool:
+    """Return whether the :func:`restorer` has its state from ``replikv restore``, and not from a backup location.
+
+    Linearizable reads then wait too, because the other members may be running with an earlier restore of that file.
+    """
+    return bool(node_id := restorer(membership)) and RECOVERED not in membership.members[node_id].attributes
 
 
 def awaited_learners(membership: Membership) -> list[str]:

@@ -4,7 +4,7 @@ import math
 
 from replikv.peer.driver import Driver
 from replikv.peer.membership.attributes import is_permanent_learner
-from replikv.peer.membership.restoring import awaited_learners, restorer
+from replikv.peer.membership.restoring import awaited_learners, is_restoring_file, restorer
 from replikv.peer.monitoring.full_disks import full_voters
 from replikv.process.stalls import recent_stall
 from replikv.raft.elections import lacks_log
@@ -25,7 +25,7 @@ def why_unavailable(driver: Driver) -> str:
 
 
 def unfinished_restore(driver: Driver) -> str:
-    """Return why a restore from the backup location has not finished, and what to do, or else an empty string."""
+    """Return why a restore has not finished, and what to do, or else an empty string."""
     raft, membership = driver.node.raft, driver.admission.membership
     if raft.leader != NO_NODE:
         awaited = ", ".join(awaited_learners(membership) or sorted(membership.voters - {raft.leader}))
@@ -37,6 +37,12 @@ def unfinished_restore(driver: Driver) -> str:
     first = restorer(membership) or (min(membership.voters, default="") if lacks_log(raft) and raft.term else "")
     if first in ("", driver.node_id) or driver.admission.recovers_after_s() < math.inf:
         return ""
+    if is_restoring_file(membership):
+        return (
+            f"no leader: a cluster that was restored from a file needs {first} for its first start; start {first} with"
+            " its restored directory or, if that is lost, stop all peers, move their data directories aside and repeat"
+            " 'replikv restore' for each member"
+        )
     return (
         f"no leader: {first} stopped before the other members had its restored backup; start {first} if it is down; if"
         " it has lost its disk, all members are running and none advises 'replikv recover', stop all peers, move their"

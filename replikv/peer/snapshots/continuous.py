@@ -262,8 +262,13 @@ class ContinuousBackup:
         return stopped if is_final and self._saved == self._position() > 0 and stopped not in listing.stopped else ""
 
     async def _save_displaced(self, listing: Listing, origin: str, wanted: int) -> StorageError:
-        """Back up a cluster that does not own the location, if it once did, and return the error to report."""
+        """Back up a cluster that has lost the location, or descends from its owner, and return the error to report."""
         name, epoch = self.location.name, listing.former_epoch()
+        if epoch is None and self._position() >= listing.next_position(0) and (theirs := listing.to_restore()):
+            # This cluster was restored from a file or recovered. The next one from the location must start above it.
+            with contextlib.suppress(StorageError):
+                await self._check_secret(listing, theirs)
+                epoch = theirs.epoch
         owned = f"{name} belongs to another cluster (origin {listing.own[-1].origin[:8]})"
         if listing.is_paused:
             reason = (
