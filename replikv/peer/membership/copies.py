@@ -14,7 +14,6 @@ because quorum recovery revokes the same leases. The leader's own commands, incl
 Followers hold back their own writes too. The leader refuses whole batches, and a revocation must not share one's fate.
 """
 
-from collections import Counter
 from typing import Final
 
 from replikv.machine.commands import REVOKE, Operation
@@ -24,6 +23,7 @@ from replikv.peer.membership.admission import Admission
 from replikv.peer.membership.attributes import COPIES
 from replikv.raft.core import Raft
 from replikv.raft.membership import Membership
+from replikv.raft.quorum import VoteResult, joint_vote_result
 from replikv.raft.reconfiguration import membership_at
 from replikv.transport.tls import HOST
 
@@ -57,9 +57,15 @@ class WriteHold:
         return self._pod
 
     def _majority_pod(self, membership: Membership) -> str:
-        """Ignore the outgoing voters of a joint configuration, which the leader leaves without further notice."""
-        pods = Counter(membership.members[each].attributes.get(HOST, each) for each in membership.voters)
-        pod = next((pod for pod, votes in pods.items() if 2 * votes > len(membership.voters)), "")
+        """Return the pod whose votes are a quorum, if it requires a second copy. A worker's vote is its pod's."""
+        pods = {
+            each: membership.members[each].attributes.get(HOST, each)
+            for each in membership.voters | membership.outgoing
+        }
+        pod = max(sorted(pods.values()), key=[pods[each] for each in membership.voters].count, default="")
+        votes = {each: pods[each] == pod for each in pods}
+        if not pod or joint_vote_result(membership.voters, membership.outgoing, votes) is not VoteResult.WON:
+            return ""
         is_required = self._is_required if pod == self._raft.id else COPIES in self._admission.attributes_of(pod)
         return pod if is_required else ""
 

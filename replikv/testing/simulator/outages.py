@@ -246,6 +246,8 @@ class Outage:
     def _survives_shutdown(self) -> None:
         self._world.counts["graceful shutdowns in an outage"] += 1
         self._world.advance(3 * self._timeout_s)
+        if len([host for host in self._site.enabled_hosts() if host not in self._faulty_hosts]) == 1:
+            self._site.add_host().enable()  # writes need a second pod, which can join only if the quorum has survived
         if not self._writes_within(_RESUME_S):
             self._fail("a graceful shutdown caused a loss of quorum")
 

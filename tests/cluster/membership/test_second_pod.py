@@ -15,7 +15,7 @@ from support.tiers import long
 from replikv import ClusterClosedError, UnavailableError
 from replikv.peer.monitoring.restores import RestoreMark
 from replikv.raft.reconfiguration import membership_at
-from replikv.recipes import ServiceRegistry
+from replikv.recipes import Schedule, ServiceRegistry
 
 HELD = "held back until a second pod can store them, because only a can now"
 
@@ -195,3 +195,24 @@ async def test_only_a_last_pod_of_this_release_holds_writes_back(autojump_clock,
         for name in others:
             await hosts.stop(name)
         await hosts["x"].store.put("discount", 40)
+
+
+@pytest.mark.slow
+async def test_a_job_that_finishes_on_the_last_pod_does_not_delay_its_shutdown(autojump_clock, tmp_path):
+    async with deployment(tmp_path) as pods:
+        await pods.begin()
+        started, finish = trio.Event(), trio.Event()
+
+        @Schedule(pods["a"]).every(hours=1)
+        async def report():
+            started.set()
+            await finish.wait()
+
+        await started.wait()
+        await pods.stop("bc")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(pods.stop, "a")
+            await trio.sleep(0.1)
+            finish.set()
+            began = trio.current_time()
+        assert trio.current_time() - began < QUICK.shutdown_timeout_s / 4
