@@ -218,8 +218,9 @@ class Startup:
     def _check_against_disk(self, storage: Storage, identity: Identity, directory: Path) -> None:
         """Check a restart's arguments against the disk, which is authoritative. Raises ConfigurationError.
 
-        ``members`` may list nodes that are not in the recorded membership, since they can still join. With ``join``,
-        ``members`` only matters for the first start, so it is allowed to change.
+        ``members`` may list nodes that are not in the recorded membership, since they can still join. Once the cluster
+        has run, it may also lack some that have been removed. With ``join``, ``members`` only matters for the first
+        start, so it may change in any way.
         """
         config = self._config
         if config.node_id not in (None, name := identity.node_id) and not config.has_default_name:
@@ -235,7 +236,8 @@ class Startup:
         recorded, given = snapshot.membership.ids - {identity.node_id}, config.members.keys() - {identity.node_id}
         cluster_id = cluster_id_of(config.members, config.settings.cluster_name)
         grown = recorded <= given and (snapshot.index > 0 or recorded != given)
-        if cluster_id != identity.cluster_id and not grown:
+        corrected = not storage.unused and recorded != given and (not given or not recorded.isdisjoint(given))
+        if cluster_id != identity.cluster_id and not (grown or corrected):
             raise ConfigurationError(
                 f"members={sorted(config.members)} with cluster_name={config.settings.cluster_name!r} is cluster"
                 f" {cluster_id}, but {directory} belongs to cluster {identity.cluster_id};"

@@ -79,7 +79,9 @@ def restore_to_location(
     listing = _list(target, cluster_name, origin)  # the cluster may have moved on while the backup was being read
     state.advance(listing.next_position(state.position) - state.position)
     written = Generation.now(listing.next_epoch, origin, state.position)
-    fingerprints = _fingerprints_of_owner(target, listing)
+    fingerprints, permits = _protection_of_owner(target, listing)
+    for permit in permits:  # it expires when it would have anyway
+        target.touch(Permit(written.epoch + 1, origin, permit.created).name)
     if listing.name_hash:
         target.touch(listing.label(written.epoch, written.position).name)
     metadata = dataclasses.replace(metadata, revision=state.keyspace.revision)
@@ -113,7 +115,8 @@ def allow_new_secret(location: str | os.PathLike[str], *, cluster_name: str | No
 def cancel_restore(location: str | os.PathLike[str], *, cluster_name: str | None = None) -> None:
     """Undo :func:`restore_to_location` and :func:`allow_new_secret` before any cluster has started from the backup.
 
-    This deletes only the files that were written for the restore. A running cluster then resumes its backups.
+    This deletes only the files that were written for the restore. A running cluster then resumes its backups. The
+    last one that it wrote in the meantime becomes the newest backup, in case the cluster has already stopped.
 
     Raises:
         ConfigurationError: no restore is pending, the location has no other backup, or ``cluster_name`` is needed.
@@ -134,11 +137,15 @@ def cancel_restore(location: str | os.PathLike[str], *, cluster_name: str | None
             f"no restore is pending in {target.name}; if the peers have already started from the chosen backup, go"
             " back by restoring the last backup from before that"
         )
-    if newest_backup(listing.own[: -len(pending)]) is None:
+    if (resumed := newest_backup(listing.own[: -len(pending)])) is None:
         raise ConfigurationError(
             f"{target.name} has no other backup, so this may be the only copy of the data; to cancel the restore,"
             f" move {', '.join(each.name for each in pending)} out of the location"
         )
+    owner = listing.own[-len(pending) - 1]
+    later = newest_backup(each for each in listing.displaced if each[:2] == owner[:2])
+    if later is not None and later[:3] > resumed[:3]:
+        _reinstate(target, later)
     # Oldest first, so that an interruption does not change the choice. The labels stay, to keep revisions increasing.
     for copy in pending:
         target.remove(copy.name)
@@ -149,12 +156,25 @@ def _backup_names(location: BackupLocation, cluster_name: str | None) -> list[st
     return [each.name for each in sorted(listing.own + listing.displaced) if each.position]
 
 
-def _fingerprints_of_owner(location: BackupLocation, listing: Listing) -> Fingerprints | None:
-    """Return the fingerprints that a bootstrap would have to match now, going by the newest header that is intact."""
+def _protection_of_owner(location: BackupLocation, listing: Listing) -> tuple[Fingerprints | None, list[Permit]]:
+    """Return the fingerprints in the newest header that is intact, and the permits that let a bootstrap ignore them."""
     for backup in (each for each in reversed(listing.own) if each.position):
         with contextlib.suppress(CorruptionError):
-            return None if listing.permits(backup) else location.fingerprints(backup.name)
-    return None
+            return location.fingerprints(backup.name), listing.permits(backup)
+    return None, []
+
+
+def _reinstate(location: BackupLocation, displaced: Generation) -> None:
+    """Copy a displaced backup to the name of an ordinary one."""
+    name, fingerprints = displaced._replace(is_displaced=False).name, location.fingerprints(displaced.name)
+    with location.read(displaced.name) as reader:
+        writer = BackupWriter(location.files, location.path / name, reader.backup, fingerprints)
+        try:
+            for chunk in reader.chunks():
+                writer.write([chunk])
+            writer.commit()
+        finally:
+            writer.abort()
 
 
 def _list(location: BackupLocation, cluster_name: str | None, origin: str) -> Listing:

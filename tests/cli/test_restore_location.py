@@ -99,6 +99,15 @@ async def test_cancelling_a_pending_restore_resumes_backups_without_a_restart(lo
     assert (20, True) == (found, issued > highest)
 
 
+async def test_cancelling_after_the_cluster_has_stopped_keeps_the_writes_that_it_made_meanwhile(location, restore):
+    await deploy(location, 15)
+    async with Cluster("a", backup=location) as cluster:
+        await restore((await restore())[0])
+        await cluster.store.put("discount", 20)
+    await restore("--cancel")
+    assert 20 == (await deploy(location))[0]
+
+
 async def test_cancelling_spares_the_only_backup_and_a_finished_restore(tmp_path, location, restore):
     async with Cluster("a") as cluster:
         await cluster.store.put("discount", 15)

@@ -115,6 +115,16 @@ async def test_the_permission_can_be_withdrawn_and_expires(clock, location):
     assert WAITS == await deploy(location, NEW)
 
 
+@pytest.mark.parametrize("is_expired", [False, True])
+async def test_choosing_a_backup_keeps_the_permission_without_extending_it(clock, location, is_expired):
+    await deploy(location, OLD, 15)
+    allow_new_secret(location)
+    restore_to_location(list_backups(location)[-1], location)
+    for path in list(location.glob("*.permit")) if is_expired else ():
+        path.rename(location / (path.name[:40] + "20200101T000000Z.permit"))
+    assert (WAITS if is_expired else 15) == await deploy(location, NEW)
+
+
 @pytest.mark.parametrize("writes", [0, 1, 2])
 async def test_a_takeover_that_crashes_before_its_first_backup_can_be_repeated(clock, tmp_path, location, writes):
     """It writes a label, a claim and a backup, and then deletes the permit."""

@@ -11,7 +11,7 @@ from support.polling import until
 from support.releases import LATEST
 
 import replikv
-from replikv import RemovedError
+from replikv import Cluster, MemoryNetwork, MemoryTransport, RemovedError
 from replikv.cli import main
 
 
@@ -119,3 +119,17 @@ async def test_member_remove_reminds_the_operator_of_the_list(tmp_path, capfd):
             capfd.readouterr()
             assert 0 == await trio.to_thread.run_sync(main, ["member", "remove", "b", "--data-dir", str(tmp_path)])
             assert ("b" in listed) == ("REPLIKV_MEMBERS (members=) lists b" in capfd.readouterr().err)
+
+
+@pytest.mark.parametrize("corrected", ["a", "ab", "abd"])
+async def test_a_peer_that_does_not_join_starts_with_a_corrected_list(autojump_clock, tmp_path, corrected):
+    network = MemoryNetwork()
+
+    def peer(name, names):
+        transport = MemoryTransport(network)
+        return Cluster(name, members=addresses(names), join=False, data_dir=tmp_path / name, transport=transport)
+
+    async with peer("a", "abc") as a, peer("b", "abc"):
+        await a.store.put("key", 1)
+    async with peer("a", corrected) as a, peer("b", "abc"):
+        assert 1 == await a.store.get("key")
