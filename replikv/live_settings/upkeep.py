@@ -159,7 +159,7 @@ class SecrecyUpkeep:
     async def _next_batch(self, names: Iterator[str]) -> list[RawTxn]:
         most = min(BATCH_KEYS_MAX, self._replicator.replica.cluster_settings.limits.operations // OPERATIONS_PER_KEY)
         key_bytes_max = self._replicator.settings.command_bytes_max // 2
-        steps: list[RawTxn] = []
+        steps: dict[str, RawTxn] = {}  # a record can be named twice, and a transaction may put it only once
         size = examined = 0
         for name in names:
             record = self._keyspace.get(name)
@@ -169,7 +169,7 @@ class SecrecyUpkeep:
             elif data is not None:
                 revision = mod_revision_of(record) if record else 0
                 unchanged = Comparison(Target.MOD_REVISION, name, Relation.EQUAL, revision)
-                steps.append(RawTxn([unchanged], [Put(name, data, 0)], ()))
+                steps[name] = RawTxn([unchanged], [Put(name, data, 0)], ())
                 size += step_bytes
                 if size >= min(BATCH_BYTES_MAX, key_bytes_max) or len(steps) >= most:
                     break
@@ -177,7 +177,7 @@ class SecrecyUpkeep:
             if examined >= SLICE_BYTES:
                 await trio.lowlevel.checkpoint()
                 examined = 0
-        return steps
+        return list(steps.values())
 
     async def _write(self, steps: list[RawTxn], deadline: float | None) -> bool:
         try:
