@@ -143,7 +143,7 @@ def declare(cluster, **parts):
 
 def test_prune_keeps_what_another_service_has_declared(cluster, run_collapsed):
     declare(cluster, secrets=["word"], fields={"word": False, "login": True, "old": False})
-    cluster.store.update({"o/word": SECRET, "o/login": CREDENTIAL, "o/old": 1})
+    cluster.store.update({"o/word": SECRET, "o/login": CREDENTIAL, "o/old": 1, "o/new": 1})
     words = ["import", dump({"new": 2}), "--prefix", "o/", "--prune"]
     out = "".join(run_collapsed(*words, "--dry-run", "--reveal"))
     assert (2, False, False) == (out.count("kept o/"), CREDENTIAL in out, SECRET in out)

@@ -62,7 +62,7 @@ typed      old     new        both     old       old         both         old
 expiring   gone    gone       new      gone      old         both         old
 aged       gone    gone       new      gone      old         old          old
 leased     gone    gone       new      gone      gone        new          gone
-counter    old     new        old      old       old         old          old
+counter    old     new        new      old       old         new          old
 revisions  gone    gone       new      gone      gone        new          gone
 machine    gone    gone       new      gone      gone        new          gone
 json       old     new        both     old       old         both         old
@@ -150,7 +150,7 @@ def test_ci_runs_a_cell_of_every_row_and_column():
     "plain-new_location-old",
     "typed-to_new-old",
     "expiring-ttl_to_new-old",
-    "counter-to_same-old",
+    "counter-to_same-new",
     "json-clear-gone",
     "settings-dashboard-edit",
     "history-clear-reset",

@@ -165,7 +165,8 @@ def test_tests_checks_and_explicit_clusters_keep_the_defaults(application, serve
     with contextlib.ExitStack() as undo:
         early_observers.append(isolate_for_check)
         undo.callback(early_observers.remove, isolate_for_check)
-        assert 0 == application().bind("shop/", Shop()).discount
+        undo.callback((checked := application()).shutdown)
+        assert 0 == checked.bind("shop/", Shop()).discount
     with contextlib.ExitStack() as undo:
         undo.callback(sandbox.open_sandbox([]))
         assert 0 == application().bind("shop/", Shop()).discount

@@ -364,8 +364,14 @@ ADMINISTRATION = [
 """These would get in each other's way on a cluster that has a quorum."""
 
 LIFECYCLE = [
-    Row("Schedule.run_now", ACQUIRE | {"not_started": OK, "closed": OK, "shutting_down": WAITS}, NAME, gives="done"),
-    Row("Cluster.connect", START | {"stalled": UNAVAILABLE}, timeout_s=REQUEST_TIMEOUT_S, enter=True, gives="Cluster"),
+    Row("Schedule.run_now", ACQUIRE | {"closed": OK, "shutting_down": WAITS}, NAME, gives="done"),
+    Row(
+        "Cluster.connect",
+        START | {"stalled": UNAVAILABLE, "not_started": CLOSED},
+        timeout_s=REQUEST_TIMEOUT_S,
+        enter=True,
+        gives="Cluster",
+    ),
     Row("Cluster.__enter__", START, gives="Cluster"),
     Row("Cluster.lifespan", START, enter=True),
     Row(

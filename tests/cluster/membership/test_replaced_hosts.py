@@ -11,7 +11,7 @@ from support.polling import until
 from support.releases import LATEST
 
 import replikv
-from replikv import Cluster, MemoryNetwork, MemoryTransport, RemovedError
+from replikv import RemovedError
 from replikv.cli import main
 
 
@@ -123,13 +123,8 @@ async def test_member_remove_reminds_the_operator_of_the_list(tmp_path, capfd):
 
 @pytest.mark.parametrize("corrected", ["a", "ab", "abd"])
 async def test_a_peer_that_does_not_join_starts_with_a_corrected_list(autojump_clock, tmp_path, corrected):
-    network = MemoryNetwork()
-
-    def peer(name, names):
-        transport = MemoryTransport(network)
-        return Cluster(name, members=addresses(names), join=False, data_dir=tmp_path / name, transport=transport)
-
-    async with peer("a", "abc") as a, peer("b", "abc"):
-        await a.store.put("key", 1)
-    async with peer("a", corrected) as a, peer("b", "abc"):
-        assert 1 == await a.store.get("key")
+    async with running(disks=tmp_path, join=False) as peers:
+        await peers["a"].store.put("key", 1)
+        await peers.shutdown("a")
+        await peers.start("a", members=addresses(corrected), join=False)
+        assert 1 == await peers["a"].store.get("key")
