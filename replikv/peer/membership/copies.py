@@ -14,6 +14,7 @@ because quorum recovery revokes the same leases. The leader's own commands, incl
 Followers hold back their own writes too. The leader refuses whole batches, and a revocation must not share one's fate.
 """
 
+import math
 from typing import Final
 
 from replikv.machine.commands import REVOKE, Operation
@@ -44,6 +45,7 @@ class WriteHold:
         # The result of ``lone_pod``, and the state that it was computed from.
         self._pod = ""
         self._as_of = (-1, 0, 0)
+        self._held_since = math.inf
 
     @property
     def lone_pod(self) -> str:
@@ -55,6 +57,11 @@ class WriteHold:
             if self._is_required and not self._pod:
                 self._pod = self._majority_pod(membership_at(raft, raft.pending_membership_index))
         return self._pod
+
+    def has_lasted(self, now: float, duration_s: float) -> bool:
+        """Return whether writes have been held back for at least this long. Call this at every tick."""
+        self._held_since = min(self._held_since, now) if self.lone_pod else math.inf
+        return now - self._held_since >= duration_s
 
     def _majority_pod(self, membership: Membership) -> str:
         """Return the pod whose votes are a quorum, if it requires a second copy. A worker's vote is its pod's."""

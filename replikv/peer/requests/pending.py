@@ -1,5 +1,6 @@
 """The requests that are waiting for a response from the cluster. They survive when the peer rejoins."""
 
+import math
 import random
 from collections.abc import Callable
 
@@ -19,8 +20,8 @@ class PendingRequests:
         self.proposals = Proposals(node_id, settings.proposals_max, randomness, settings.request_budget_s)
         self.barriers = ReadBarriers(randomness.getrandbits(62))
         self.lease_client = LeaseClient(randomness.getrandbits(62))
-        self.is_leaving = False
-        """Whether a graceful shutdown has started."""
+        self.hold_max_s = math.inf
+        """How long writes may have been held back for a second pod before they fail. A shutdown shortens this."""
         self._limit_s = settings.request_timeout_s
 
     def expire(self, now: float, reason: Callable[[], str]) -> None:

@@ -210,9 +210,34 @@ async def test_a_job_that_finishes_on_the_last_pod_does_not_delay_its_shutdown(a
 
         await started.wait()
         await pods.stop("bc")
+        await trio.sleep(3 * QUICK.election_timeout_s)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(pods.stop, "a")
             await trio.sleep(0.1)
             finish.set()
             began = trio.current_time()
         assert trio.current_time() - began < QUICK.shutdown_timeout_s / 4
+
+
+@pytest.mark.slow
+async def test_a_job_in_its_grace_period_survives_the_restart_of_the_other_pods(autojump_clock, tmp_path):
+    async with deployment(tmp_path) as pods:
+        await pods.begin()
+        started, finish, revisions = trio.Event(), trio.Event(), []
+
+        @Schedule(pods["a"]).every(hours=1, grace_s=25)
+        async def report():
+            started.set()
+            await finish.wait()
+            revisions.append(await store.put("report", "done"))
+
+        store = pods["a"].store
+        await started.wait()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(pods.stop, "a")
+            await trio.sleep(0.1)
+            await pods.stop("bc")
+            finish.set()
+            await trio.sleep(QUICK.election_timeout_s / 2)
+            pods.start("bc")
+        assert revisions
