@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from replikv.cli.run_members import read_members
 from replikv.cluster.cluster import Cluster
-from replikv.cluster.environment import variable, with_zone_from_env
+from replikv.cluster.environment import VARIABLES, variable, with_zone_from_env
 from replikv.cluster.workers.local import is_local
 from replikv.errors import ConfigurationError, StorageError
 from replikv.project.directory import parse_path
@@ -20,6 +20,8 @@ __all__ = ["FIRST_NODE_ID", "create_cluster"]
 
 FIRST_NODE_ID: Final = "a"
 """The default node id in a single-member cluster."""
+
+_ADDRESSES: Final = ("address", "listen", "members", "join")
 
 
 def create_cluster(options: argparse.Namespace, settings: Settings) -> Cluster:
@@ -48,11 +50,22 @@ def create_cluster(options: argparse.Namespace, settings: Settings) -> Cluster:
         with contextlib.suppress(OSError, StorageError):  # reported when the peer opens the directory
             identity = read_meta(OsFileSystem(), data_dir)
     is_single_host = is_member if data_dir is None or identity is None else is_local(data_dir, identity)
-    if is_single_host and not _is_set(arguments, "address", "listen", "members", "join"):
+    if is_single_host and not is_member and not any(arguments[name] for name in _ADDRESSES):
+        _check_no_other_member(data_dir)
+    if is_single_host and not _is_set(arguments, *_ADDRESSES):
         if data_dir is not None and identity is None and not _is_set(arguments, "node_id"):
             arguments["node_id"] = FIRST_NODE_ID
         return Cluster.from_env(**arguments)  # like the application's processes, with which it shares the secret
     return _from_env(arguments, identity) if is_member else _from_arguments(arguments)
+
+
+def _check_no_other_member(data_dir: Path | None) -> None:
+    """Raise ConfigurationError if variables would make ``from_env()`` misread a single-host cluster's directory."""
+    if names := [f"REPLIKV_{name}" for name in VARIABLES if name not in ("DATA_DIR", "BACKUP") and variable(name)]:
+        raise ConfigurationError(
+            f"{data_dir} belongs to a single-host cluster, but the environment describes another member; unset"
+            f" {', '.join(names)} for this command"
+        )
 
 
 def _is_set(arguments: dict[str, Any], *names: str) -> bool:

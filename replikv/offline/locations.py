@@ -145,7 +145,13 @@ def cancel_restore(location: str | os.PathLike[str], *, cluster_name: str | None
     owner = listing.own[-len(pending) - 1]
     later = newest_backup(each for each in listing.displaced if each[:2] == owner[:2])
     if later is not None and later[:3] > resumed[:3]:
-        _reinstate(target, later)
+        try:
+            _reinstate(target, later)
+        except CorruptionError as exc:
+            raise CorruptionError(
+                f"{later.name} has the cluster's latest writes, but is corrupt; move it out of {target.name}, and"
+                " cancel the restore again"
+            ) from exc
     # Oldest first, so that an interruption does not change the choice. The labels stay, to keep revisions increasing.
     for copy in pending:
         target.remove(copy.name)

@@ -61,6 +61,7 @@ def current_sandbox() -> Sandbox | None:
     """
     if not _opened and (roots := _roots_of_test_runner()):
         open_sandbox(roots)
+    _reapply()
     if not (text := _opened[-1][0] if _opened else os.environ.get(VARIABLE)):
         return None
     directory, roots, temporary = json.loads(text)
@@ -69,10 +70,18 @@ def current_sandbox() -> Sandbox | None:
 
 def read_variable(name: str) -> str | None:
     """Return the value of an environment variable, or None if it is not set or holds a test run's placeholder."""
+    _reapply()
     value, sandbox = os.environ.get(name), os.environ.get(VARIABLE)
-    if _opened and sandbox != _opened[-1][0] and value == _opened[-1][1].get(name):
-        return None  # the sandbox was opened inside ``mock.patch.dict(os.environ)``, which has brought the value back
     return None if sandbox and value == _placeholders(json.loads(sandbox)[0]).get(name) else value
+
+
+def _reapply() -> None:
+    """Replace the inherited values again if the sandbox was opened inside ``mock.patch.dict``, which restores them."""
+    if _opened and os.environ.get(VARIABLE) != (description := _opened[-1][0]):
+        inherited, placeholders = _opened[-1][1], _placeholders(json.loads(description)[0])
+        if any(os.environ.get(name) == inherited[name] for name in inherited.keys() & placeholders.keys()):
+            reverted = {name: value for name, value in placeholders.items() if os.getenv(name) == inherited.get(name)}
+            os.environ.update(reverted | {VARIABLE: description})
 
 
 def _placeholders(directory: str) -> dict[str, str]:

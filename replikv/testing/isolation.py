@@ -42,6 +42,7 @@ class isolated:  # noqa: N801  # used like a function, as contextlib.suppress is
       creates before it calls ``execute_from_command_line`` may use the development data.
     - A subprocess inherits the temporary directory. Except under pytest, import ``Cluster`` before you start the
       subprocess or set a ``REPLIKV_*`` variable, because that import creates the directory and replaces the variables.
+      Keep that first import outside ``mock.patch.dict(os.environ)``, which brings them back until replikv's next call.
     - The workers of ``manage.py test --parallel`` share one directory, and so see each other's data unless they use
       ``isolated()``. Each worker of pytest-xdist has its own.
 

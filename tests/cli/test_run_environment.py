@@ -7,7 +7,7 @@ import pytest
 import trio
 from support.projects import SMALL, project  # noqa: F401
 
-from replikv import Cluster
+from replikv import Cluster, ConfigurationError
 from replikv.cli import main
 from replikv.cli.run import add_run
 from replikv.cli.run_cluster import create_cluster
@@ -98,3 +98,10 @@ def test_join_and_no_join_conflict(capsys):
     Path("a.toml").write_text("no-join = true", "utf-8")
     assert 1 == main(["run", "--config", "a.toml", "--join", f"{HOST}:1"])
     assert "--join and --no-join cannot be combined" in capsys.readouterr().err
+
+
+async def test_another_members_variables_do_not_apply_to_a_single_host_directory(peer):
+    async with Cluster.from_env(data_dir="data", settings=SMALL):
+        pass
+    with pytest.raises(ConfigurationError, match="unset REPLIKV_NODE, REPLIKV_MEMBERS for this command"):
+        peer("--data-dir", "data", NODE="b", MEMBERS=MEMBERS)

@@ -72,7 +72,7 @@ def test_a_patch_that_restores_the_environment_does_not_bring_back_the_inherited
         begin_run()
     with Cluster.from_env(settings=SMALL) as cluster:
         cluster.store["key"] = 1
-    assert [] == os.listdir()
+    assert ([], "") == (os.listdir(), os.environ["REPLIKV_BACKUP"])
 
 
 def test_a_test_run_can_keep_its_variables_also_for_its_workers(begin_run):
