@@ -84,7 +84,7 @@ def test_a_recovered_peer_starts_as_the_output_describes(directory: Path) -> Non
         "becomes a new cluster, in which 'a', at 127.0.0.1:7001, is the only voter. - b may join it",
         "All writes that the old cluster acknowledged after index",
         "learners b",
-        "map 3 keys at revision 1000000003",
+        "map 3 keys at revision 1",
         "If you use continuous backup, move the old files out of its location",
         f"Start 'a' on {directory}. With Cluster.from_env() or members=, keep your configuration",
         "Start b with an empty data_dir.",

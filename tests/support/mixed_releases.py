@@ -87,7 +87,9 @@ class Hosts:
         with trio.fail_after(60):
             async with trio.open_nursery() as starting:
                 for name in names:
-                    place = {"members": self._members, "join": False}  # some tests start only a majority
+                    place = {"members": self._members}
+                    if package is replikv:  # some tests start only a majority, which the releases allow by default
+                        place["join"] = False
                     if "join" in arguments:
                         place = {} if "members" in arguments else {"address": f"memory-{name}"}
                     given = {"node_id": name, "data_dir": self._directory / name, **place, **arguments}
