@@ -26,7 +26,7 @@ import os
 import uuid
 from datetime import UTC, datetime
 
-from replikv.errors import ConfigurationError, CorruptionError
+from replikv.errors import ConfigurationError, CorruptionError, StorageError
 from replikv.offline.restore import read_backup, read_state
 from replikv.storage.backups import Backup, BackupWriter
 from replikv.storage.fingerprints import Fingerprints
@@ -148,7 +148,7 @@ def cancel_restore(location: str | os.PathLike[str], *, cluster_name: str | None
         try:
             _reinstate(target, later)
         except CorruptionError as exc:
-            raise CorruptionError(
+            raise StorageError(
                 f"{later.name} has the cluster's latest writes, but is corrupt; move it out of {target.name}, and"
                 " cancel the restore again"
             ) from exc

@@ -104,6 +104,11 @@ async def test_cancelling_after_the_cluster_has_stopped_keeps_the_writes_that_it
     async with Cluster("a", backup=location) as cluster:
         await restore((await restore())[0])
         await cluster.store.put("discount", 20)
+    newest = max(location.glob("*.displaced.backup"))
+    intact = newest.read_bytes()
+    newest.write_bytes(intact[:-1])
+    assert "is corrupt; move it out of" in await restore("--cancel", code=1)
+    newest.write_bytes(intact)
     await restore("--cancel")
     assert 20 == (await deploy(location))[0]
 

@@ -176,7 +176,7 @@ def test_a_service_opens_the_directory_of_a_terminal_but_a_pod_does_not(where, e
     [
         (["-c", "import shop; print('imported')"], "imported\n"),
         long(["-m", "unittest", "shop"], "\nOK\n"),
-        long(["-m", "replikv", "check", "shop"], ""),
+        long(["-m", "replikv", "check", "shop", "--file", "live.json", "--prefix", "settings/"], "no problems"),
     ],
 )
 def test_imports_tests_and_checks_are_not_refused_as_a_pods_main_process(arguments, expected):
@@ -191,6 +191,7 @@ def test_imports_tests_and_checks_are_not_refused_as_a_pods_main_process(argumen
         "        with cluster: cluster.store['n'] = 1\n",
         "utf-8",
     )
+    Path("live.json").write_text('{"discount": 5}', "utf-8")
     output = run("pod", *arguments, MEMBERS="")
     assert expected in output
     assert "REPLIKV_" not in output
