@@ -24,6 +24,7 @@ import contextlib
 import dataclasses
 import os
 import uuid
+from collections.abc import Iterable
 from datetime import UTC, datetime
 
 from replikv.errors import ConfigurationError, CorruptionError, StorageError
@@ -85,13 +86,7 @@ def restore_to_location(
     if listing.name_hash:
         target.touch(listing.label(written.epoch, written.position).name)
     metadata = dataclasses.replace(metadata, revision=state.keyspace.revision)
-    writer = BackupWriter(target.files, target.path / written.name, metadata, fingerprints)
-    try:
-        for chunk in state.snapshot(history=False):
-            writer.write([chunk])
-        writer.commit()
-    finally:
-        writer.abort()
+    _write(target, written, metadata, fingerprints, state.snapshot(history=False))
     return metadata
 
 
@@ -172,15 +167,25 @@ def _protection_of_owner(location: BackupLocation, listing: Listing) -> tuple[Fi
 
 def _reinstate(location: BackupLocation, displaced: Generation) -> None:
     """Copy a displaced backup to the name of an ordinary one."""
-    name, fingerprints = displaced._replace(is_displaced=False).name, location.fingerprints(displaced.name)
+    fingerprints = location.fingerprints(displaced.name)
     with location.read(displaced.name) as reader:
-        writer = BackupWriter(location.files, location.path / name, reader.backup, fingerprints)
-        try:
-            for chunk in reader.chunks():
-                writer.write([chunk])
-            writer.commit()
-        finally:
-            writer.abort()
+        _write(location, displaced._replace(is_displaced=False), reader.backup, fingerprints, reader.chunks())
+
+
+def _write(
+    location: BackupLocation,
+    generation: Generation,
+    metadata: Backup,
+    fingerprints: Fingerprints | None,
+    chunks: Iterable[bytes],
+) -> None:
+    writer = BackupWriter(location.files, location.path / generation.name, metadata, fingerprints)
+    try:
+        for chunk in chunks:
+            writer.write([chunk])
+        writer.commit()
+    finally:
+        writer.abort()
 
 
 def _list(location: BackupLocation, cluster_name: str | None, origin: str) -> Listing:

@@ -11,7 +11,7 @@ from replikv.cli.importing.document import Document, DocumentEntry, StaysWhole, 
 from replikv.cli.importing.text import undecodable
 from replikv.errors import EncodingError
 
-__all__ = ["read_consul", "read_etcd", "read_json"]
+__all__ = ["read_etcd", "read_json"]
 
 _TOKEN: Final = re.compile(r'"[^"\\]*+(?:\\.[^"\\]*+)*+"|[][{},:]|[^][{},:"\s]++', re.DOTALL)
 
@@ -34,9 +34,10 @@ def read_json(content: bytes, *, stays_whole: StaysWhole, kind: str | None = Non
     data = _parse(text)
     if kind == "etcd" or (kind is None and _is_etcd(data)):
         return read_etcd(text, data, explicit=kind is not None)
-    if kind == "consul" or (kind is None and _is_consul(data)):
-        return read_consul(text, data)
-    if kind is None and _may_be_consul(data):
+    consul = _consul_entries(data) if kind in ("consul", None) else None
+    if kind == "consul" or (consul is not None and _is_consul(consul)):
+        return _read_consul(text, consul)
+    if consul and _may_be_consul(consul):
         raise EncodingError(
             "every value is valid Base64, as in a file for Consul; add --format consul to decode the values, or"
             " --format json to store them as they are"
@@ -63,14 +64,13 @@ def _is_etcd(data: Any) -> bool:
     return type(header) is dict and "cluster_id" in header
 
 
-def _is_consul(data: Any) -> bool:
-    found = _consul_entries(data)
-    return found is not None and (not found or any("flags" in each for each in found))
+def _is_consul(found: list[dict[str, Any]]) -> bool:
+    return not found or any("flags" in each for each in found)
 
 
-def _may_be_consul(data: Any) -> bool:
+def _may_be_consul(found: list[dict[str, Any]]) -> bool:
     """Return whether a list of pairs could also be a handwritten file for Consul, which needs no flags."""
-    values = [each.get("value") for each in _consul_entries(data) or ()]
+    values = [each.get("value") for each in found]
     try:
         return any([*map(_decoded, values)])
     except TypeError, ValueError:
@@ -124,12 +124,12 @@ def read_etcd(text: str, data: Any, *, explicit: bool) -> Document:
     return document
 
 
-def read_consul(text: str, data: Any) -> Document:
+def _read_consul(text: str, found: list[dict[str, Any]] | None) -> Document:
     """Read a file for ``consul kv import``, or Consul's response to ``GET /v1/kv/?recurse``.
 
     Consul's web UI creates an empty key for each folder, whose name ends with a slash. Those are left out.
     """
-    if (found := _consul_entries(data)) is None:
+    if found is None:
         raise EncodingError('this is not in the format of "consul kv export": each element must have "key" and "value"')
     read = [
         DocumentEntry(_text(text, each["key"], (index,)), _value(text, each.get("value"), (index,)), index)
