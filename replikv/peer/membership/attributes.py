@@ -25,6 +25,7 @@ __all__ = [
     "LEASE",
     "LEAVING",
     "MACHINE",
+    "MARKS",
     "NAME",
     "ORIGIN",
     "PARTNER",
@@ -89,6 +90,9 @@ ZONE: Final = "zone"
 """The attribute that holds a member's zone (``settings.zone``)."""
 SPREADS: Final = "spreads"
 """The attribute that accompanies ``ZONE``. Only a leader of 0.7.0 reads it, and withholds no votes without it."""
+MARKS: Final = "marks"
+"""The attribute of a member that marks the leases of its service registrations, which 0.7.0 does not (see
+``services/drains.py``)."""
 LEASE: Final = "lease"
 """The attribute that holds a member's vote lease, which is how long it refuses to vote after responding to a leader.
 Present only if ``settings.lease_reads`` is on. The value includes both the election timeout in ticks and the tick

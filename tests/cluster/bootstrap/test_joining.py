@@ -222,7 +222,7 @@ async def test_the_membership_records_zone_version_and_storage(autojump_clock: t
             assert version
             commands = str(peer_of(cluster).replica.supported_versions.commands)
             alike = {"commands": commands, "storage": "memory", "version": version, **announced(Settings())}
-            alike |= {"origin": peers["a"].status().origin, "spreads": "yes"}
+            alike |= {"origin": peers["a"].status().origin, "spreads": "yes", "marks": "yes"}
             assert {
                 "a": {**alike, "zone": "east"},
                 "b": {**alike, "zone": "east"},
