@@ -14,6 +14,8 @@ from annotationlib import Format, get_annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from replikv.introspection.dates import standard_class
+
 __all__ = [
     "alternatives",
     "evaluated",
@@ -135,7 +137,7 @@ def resolved(annotation: Any) -> tuple[Any, list[object]]:
     if origin is typing.Literal and any(map(_is_alias, arguments)):
         parts = [part for each in arguments for part in (alternatives(each) if _is_alias(each) else [each])]
         return origin[*(None if part is types.NoneType else part for part in parts)], []
-    return annotation, []
+    return standard_class(annotation), []
 
 
 def _is_alias(annotation: object) -> bool:

@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from typing import Any, Final, Literal, NamedTuple
 
 from replikv.errors import ConfigurationError
+from replikv.introspection import dates
 from replikv.introspection.annotations import (
     alternatives,
     evaluated,
@@ -48,8 +49,8 @@ ATOMS: Final = frozenset({types.NoneType, bool, int, float, str, bytes})
 """The types that make up most of a large value. Code that walks a value checks for them first."""
 
 TIME_FORMS: Final[dict[type, str]] = {
-    datetime.datetime: "a date and time like 2031-03-05T14:30",  # before date, which is its base class
-    datetime.date: "a date like 2031-03-05",
+    dates.datetime: "a date and time like 2031-03-05T14:30",  # before date, which is its base class
+    dates.date: "a date like 2031-03-05",
     datetime.time: "a time like 14:30",
 }
 """The forms that error messages ask for."""
@@ -85,10 +86,10 @@ class InvalidValueError(Exception):
 
 
 _REASONS = {
-    **dict.fromkeys(("datetime_parsing", "datetime_from_date_parsing"), f"expected {TIME_FORMS[datetime.datetime]}"),
+    **dict.fromkeys(("datetime_parsing", "datetime_from_date_parsing"), f"expected {TIME_FORMS[dates.datetime]}"),
     **dict.fromkeys(
         ("date_parsing", "date_from_datetime_parsing", "date_from_datetime_inexact"),
-        f"expected {TIME_FORMS[datetime.date]}",
+        f"expected {TIME_FORMS[dates.date]}",
     ),
     "time_parsing": f"expected {TIME_FORMS[datetime.time]}",
     "timezone_aware": "expected a time zone at the end, such as Z or +01:00",
@@ -257,7 +258,7 @@ def holds_text(annotation: Any, within: tuple[Any, ...] = ()) -> bool:
 
 _NOT_TEXT: Final = (
     *(int, float, decimal.Decimal, enum.Enum, pathlib.PurePath, types.NoneType),
-    *(datetime.date, datetime.time, datetime.timedelta),
+    *(dates.date, datetime.time, datetime.timedelta),
 )
 
 

@@ -16,6 +16,7 @@ import uuid
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, Final
 
+from replikv.introspection import dates
 from replikv.introspection.conversion import structured
 from replikv.introspection.fields import MISSING, fields_of, library_of
 from replikv.live_settings.listing import DEPTH_MAX as DISPLAYED_DEPTH_MAX
@@ -59,7 +60,7 @@ _JUDGED: Final = (str, bytes, list, set, dict, frozendict)
 """The types of the dict entries that may be credentials."""
 
 _NO_TEXT: Final = frozenset(
-    {types.NoneType, bool, int, float, decimal.Decimal, uuid.UUID, datetime.datetime, datetime.date, datetime.timedelta}
+    {types.NoneType, bool, int, float, decimal.Decimal, uuid.UUID, dates.datetime, dates.date, datetime.timedelta}
 )
 
 DEPTH_MAX: Final = 100

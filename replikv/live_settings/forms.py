@@ -23,6 +23,7 @@ from collections.abc import Set as AbstractSet
 from typing import Any, Final, Literal, NamedTuple
 
 from replikv.errors import EncodingError, SchemaError, ValueTooLargeError
+from replikv.introspection import dates
 from replikv.introspection.fields import ATOMS, MISSING, fields_of, is_secret_class, library_of
 from replikv.introspection.texts import is_stored_as_text, to_text
 from replikv.live_settings.binding import Binding, Refusal, Values
@@ -35,7 +36,7 @@ from replikv.masking import HIDDEN
 
 __all__ = ["Converted", "check_round_trip", "converted", "stored_equivalent"]
 
-_PLAIN: Final = ATOMS | {datetime.datetime, datetime.date, decimal.Decimal, uuid.UUID}
+_PLAIN: Final = ATOMS | {dates.datetime, dates.date, decimal.Decimal, uuid.UUID}
 _SEQUENCES: Final = (list, tuple, collections.deque)
 _CONTAINERS: Final = (*_SEQUENCES, Mapping)
 
@@ -348,7 +349,7 @@ def _is_equal(written: Any, read: Any, *, is_strict: bool = False) -> bool:
         return type(read) is type(written) and _has_equal_fields(written, read)
     if isinstance(written, _CONTAINERS):
         return all(_is_equal(one, other, is_strict=is_strict) for one, other in _pairs(written, read))
-    if type(written) is type(read) and (lacks(written, "__eq__") or isinstance(written, datetime.datetime)):
+    if type(written) is type(read) and (lacks(written, "__eq__") or isinstance(written, dates.datetime)):
         # In the hour that repeats when daylight saving time ends, datetimes in different zones are never equal.
         return bool(written == read) or str(written) == str(read)
     return bool(written == read or (written != written and read != read))  # only NaN differs from itself

@@ -12,6 +12,7 @@ import typing
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
+from replikv.introspection import dates
 from replikv.introspection.annotations import alternatives, is_unresolved, notes_of
 from replikv.introspection.fields import MISSING, fields_of, library_of
 from replikv.live_settings.objects import lacks
@@ -26,8 +27,8 @@ _BOUNDS: Final = ("ge", "gt", "le", "lt", "multiple_of", "min_length", "max_leng
 _OPERATORS: Final = {">=": "ge", ">": "gt", "<=": "le", "<": "lt"}
 
 _FORMATS: Final = {
-    datetime.datetime: "datetime",  # before date, which is its base class
-    datetime.date: "date",
+    dates.datetime: "datetime",  # before date, which is its base class
+    dates.date: "date",
     datetime.time: "time",
     datetime.timedelta: "duration",
     decimal.Decimal: "decimal",
@@ -207,7 +208,7 @@ def _displayed_object(value: Any, depth: int, mask: Callable[[str], str]) -> Any
 
 
 def _text(value: Any) -> str:
-    if isinstance(value, datetime.date | datetime.time):
+    if isinstance(value, dates.date | datetime.time):
         return value.isoformat()
     if isinstance(value, bytes):
         return value.decode(errors="backslashreplace")

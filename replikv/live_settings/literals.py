@@ -7,13 +7,14 @@ import types
 import typing
 from typing import Any, Final
 
+from replikv.introspection import dates
 from replikv.introspection.annotations import alternatives, extra_items_of, is_typed_dict
 from replikv.introspection.conversion import entry_types
 from replikv.introspection.fields import library_of
 
 __all__ = ["as_written"]
 
-_NOT_TEXT: Final = (int, float, datetime.date, datetime.timedelta, enum.Enum, types.NoneType)
+_NOT_TEXT: Final = (int, float, dates.date, datetime.timedelta, enum.Enum, types.NoneType)
 
 _OCTAL_OR_BASE_60: Final = re.compile(r"0\d+|.*:.*")
 
@@ -56,7 +57,7 @@ def _takes_text(member: Any, value: Any, literal: str) -> bool:
         return any(choice.value == literal for choice in typing.cast("Any", kind))
     if not isinstance(kind, type) or issubclass(kind, _NOT_TEXT):
         return False
-    return not isinstance(value, datetime.date) or issubclass(kind, str)  # pydantic's date types are not subclasses
+    return not isinstance(value, dates.date) or issubclass(kind, str)  # pydantic's date types are not subclasses
 
 
 def _type_at(members: list[Any], position: Any) -> Any:

@@ -18,6 +18,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
+from replikv.introspection import dates
 from replikv.introspection.conversion import structured
 from replikv.introspection.fields import ATOMS, TIME_FORMS, is_secret_class, library_of
 from replikv.masking import HIDDEN
@@ -28,7 +29,7 @@ _NUMBER: Final = re.compile(r"[+-]?(\d+)(\.\d*)?")
 _GROUPED: Final = re.compile(r"[+-]?\d{1,3}\.000")
 _ZONE: Final = re.compile(r"[\d ](Z|[+-]\d\d(:?\d\d)*)$", re.IGNORECASE)
 
-_EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
+_EPOCH: Final = dates.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 
 UNIX_TIME_DIGITS: Final = (9, 10, 13)
 """The lengths of a present-day Unix time, in seconds or milliseconds."""
@@ -41,7 +42,7 @@ def misreadings(typed: Any, value: Any, before: Any, *, by_person: bool) -> Iter
     so unless ``by_person`` is true, only the misreadings that no program could intend are reported.
     """
     parsed = structured(typed)
-    if isinstance(value, datetime.date | datetime.time):
+    if isinstance(value, dates.date | datetime.time):
         yield from _of_time(typed, value, before, by_person=by_person)
     elif typed == HIDDEN and is_secret_class(type(value)):  # as from ``model_dump(mode="json")``
         yield "the value contains the placeholder for a hidden secret: put the real value"
@@ -81,9 +82,9 @@ def _has_json_syntax(items: Any) -> bool:
 def _seconds(value: Any) -> float:
     """Return the whole seconds between a value and the Unix epoch, or midnight for a time."""
     if isinstance(value, datetime.time):
-        value = datetime.datetime.combine(_EPOCH, value)
-    elif not isinstance(value, datetime.datetime):
-        value = datetime.datetime.combine(value, datetime.time())
+        value = dates.datetime.combine(_EPOCH, value)
+    elif not isinstance(value, dates.datetime):
+        value = dates.datetime.combine(value, datetime.time())
     return float(abs(value.replace(tzinfo=value.tzinfo or datetime.UTC) - _EPOCH).total_seconds() // 1)
 
 
@@ -95,7 +96,7 @@ def _of_time(typed: Any, value: Any, before: Any, *, by_person: bool) -> Iterato
         digits = len(number[1])
         if digits == len("YYYYMMDD") or (by_person and seconds and digits not in UNIX_TIME_DIGITS):
             yield f"expected {form}; a plain number would count seconds"
-    if kind is datetime.date or not isinstance(before, kind):
+    if kind is dates.date or not isinstance(before, kind):
         return
     has_zone, needs_zone = value.tzinfo is not None, before.tzinfo is not None  # type: ignore[attr-defined]
     was_typed_with_zone = bool(number or (_ZONE.search(text) and (":" in text or "T" in text)))

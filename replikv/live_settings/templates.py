@@ -30,6 +30,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 from replikv.errors import ConfigurationError
+from replikv.introspection import dates
 from replikv.introspection.annotations import alternatives
 from replikv.introspection.conversion import convert, forbids_extras, structured, unknown_fields
 from replikv.introspection.fields import MISSING, Field, InvalidValueError, fields_of, library_of
@@ -42,7 +43,7 @@ __all__ = ["Live", "Template", "Version"]
 type Live = Mapping[str, Live] | None
 """Maps each live field of an object to its own live fields. None means that all are live."""
 
-_SCALARS: Final = (str, bytes, numbers.Number, datetime.date, datetime.time, datetime.timedelta, uuid.UUID)
+_SCALARS: Final = (str, bytes, numbers.Number, dates.date, datetime.time, datetime.timedelta, uuid.UUID)
 
 
 class Version(NamedTuple):
@@ -371,7 +372,7 @@ class Template:
             if name not in unstable:
                 if (sources is None or name in sources) and hasattr(self._original, name):
                     self._reconverted[name] = value
-            elif isinstance(value, datetime.date | float) and (name not in declared or name.startswith("_")):
+            elif isinstance(value, dates.date | float) and (name not in declared or name.startswith("_")):
                 continue  # the time of validation, or one computed from it, which is meant to be renewed
             elif isinstance(value, _SCALARS) and not self._live.isdisjoint(self._live if sources is None else sources):
                 random.append(name)

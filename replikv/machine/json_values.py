@@ -17,7 +17,6 @@ a dollar sign, and so is any dict that could be mistaken for such an object:
 """
 
 import base64
-import datetime
 import decimal
 import json
 import math
@@ -26,6 +25,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from replikv.errors import EncodingError
+from replikv.introspection import dates
 
 __all__ = ["from_json", "to_json"]
 
@@ -118,8 +118,8 @@ def _read_float(content: Any) -> float:
 
 _WRITERS: Final[dict[type, tuple[str, Callable[[Any], Any]]]] = {
     bytes: ("$bytes", lambda value: base64.b64encode(value).decode()),
-    datetime.datetime: ("$datetime", datetime.datetime.isoformat),
-    datetime.date: ("$date", datetime.date.isoformat),
+    dates.datetime: ("$datetime", dates.datetime.isoformat),
+    dates.date: ("$date", dates.date.isoformat),
     decimal.Decimal: ("$decimal", str),
     uuid.UUID: ("$uuid", str),
     set: ("$set", lambda value: [to_json(item) for item in value]),
@@ -129,8 +129,8 @@ _WRITERS: Final[dict[type, tuple[str, Callable[[Any], Any]]]] = {
 
 _READERS: Final[dict[str, Callable[[Any], Any]]] = {
     "$bytes": lambda content: base64.b64decode(content, validate=True),
-    "$datetime": datetime.datetime.fromisoformat,
-    "$date": datetime.date.fromisoformat,
+    "$datetime": dates.datetime.fromisoformat,
+    "$date": dates.date.fromisoformat,
     "$decimal": lambda content: decimal.Decimal(_text(content)),
     "$uuid": lambda content: uuid.UUID(_text(content)),
     "$set": _read_set,

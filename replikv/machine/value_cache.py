@@ -21,12 +21,12 @@ from seeing stale values:
    the cell it will fill, so cache hits do not need to check the flag.
 """
 
-import datetime
 import sys
 import uuid
 from collections.abc import Callable
 from typing import Any, Final
 
+from replikv.introspection import dates
 from replikv.machine.record import Record, value_of
 from replikv.machine.values import decode_value
 
@@ -161,7 +161,7 @@ def _immutable_bytes(value: Any) -> int:
     size: int = _PADDING_BYTES + (value.__sizeof__() if kind in _SIMPLE else sys.getsizeof(value))
     if kind is tuple or kind is frozenset:
         size += sum(map(_immutable_bytes, value))
-    elif kind is datetime.datetime or kind is uuid.UUID:
+    elif kind is dates.datetime or kind is uuid.UUID:
         size += _ATTRIBUTE_BYTES
     return size
 

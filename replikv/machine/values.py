@@ -3,13 +3,13 @@
 Only these exact types can be stored: None, bool, int, float, str, bytes, list, tuple (decoded as list), dict and
 frozendict (both decoded as dict), set and frozenset (both decoded as set), datetime, date, Decimal and UUID. Instances
 of subclasses, such as IntEnum, OrderedDict or a str subclass, are rejected, because they would be decoded as a
-different type, and iterating or comparing them would run their own methods.
+different type, and iterating or comparing them would run their own methods. The exception is the classes with which a
+test replaces ``date`` and ``datetime``.
 
 Values are validated *iteratively* before they are encoded. Tuples and frozensets keep their type when they are used as
 dict keys or set elements. A frozendict is refused there, because exports and the gateway have no form for it.
 """
 
-import datetime
 import decimal
 import enum
 import io
@@ -20,6 +20,7 @@ from typing import Any, Final
 import cbor2
 
 from replikv.errors import EncodingError, ValueTooLargeError
+from replikv.introspection import dates
 
 __all__ = ["DEPTH_MAX", "NON_STR_KEYS_MAX", "decode_value", "encode_value", "too_large"]
 
@@ -46,20 +47,24 @@ _KEY_BITS: Final = 512
 Long keys and elements are given extra weight because they are slow to compare.
 """
 
+# cbor2 supports these two tags, but keeps the classes that it finds on first use, which may be a test's stand-ins.
+_DATETIME_TAG: Final = 0
+_DATE_TAG: Final = 1004
+
 # Tags from the first-come, first-served range of the CBOR registry (RFC 8949, section 9.2): "rkv0" and "rkv1" in ASCII.
 _NAIVE_DATETIME_TAG: Final = 0x726B7630
 _DECIMAL_TEXT_TAG: Final = 0x726B7631
 
 _SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
-_ATOMS: Final = _SCALARS | {datetime.datetime, datetime.date, decimal.Decimal, uuid.UUID}
+_ATOMS: Final = _SCALARS | {dates.datetime, dates.date, decimal.Decimal, uuid.UUID}
 _CONTAINERS: Final = frozenset({list, tuple, dict, frozendict, set, frozenset})
 
 _BYTES_MIN: Final = {
     type(None): 1,
     bool: 1,
     float: 3,  # for nan and the infinities; all other floats take 9 bytes
-    datetime.datetime: 20,
-    datetime.date: 12,
+    dates.datetime: 20,
+    dates.date: 12,
     decimal.Decimal: 4,
     uuid.UUID: 17,
 }
@@ -158,7 +163,7 @@ def _encode_checked(value: object, bytes_max: int) -> bytes:
     validator = _Validator(bytes_max)
     validator.check(value)
     try:
-        data = cbor2.dumps(value, encoders=_ENCODERS if validator.needs_encoders else None)
+        data = cbor2.dumps(value, encoders=validator.encoders or None)
     except UnicodeEncodeError as exc:
         raise _lone_surrogate(exc) from exc
     except Exception as exc:  # a custom tzinfo may raise anything
@@ -184,7 +189,7 @@ class _Validator:
         self.bytes_max = bytes_max
         self.size = 0
         self.non_str_keys = 0
-        self.needs_encoders = False
+        self.encoders: dict[type, Callable[[cbor2.CBOREncoder, Any], Any]] = {}
 
     def check(self, value: object) -> None:
         self._grow(1)
@@ -239,14 +244,14 @@ class _Validator:
         elif kind is str or kind is bytes:
             self._grow(len(item))  # type: ignore[arg-type]  # as above
             bits = 8 * len(item)  # type: ignore[arg-type]  # as above
-        elif kind not in _ATOMS:
+        elif kind not in _ATOMS and (kind := dates.standard_class(kind)) not in _ATOMS:
             raise EncodingError(_unsupported_type_message(kind))
         else:
             self._grow(_BYTES_MIN[kind] - 1)
             if isinstance(item, decimal.Decimal):
                 bits = 4 * self._decimal(item)
-            elif isinstance(item, datetime.datetime):
-                self.needs_encoders = self.needs_encoders or _is_naive(item)
+            elif kind in _DATE_ENCODERS:
+                self.encoders[type(item)] = _DATE_ENCODERS[kind]
         if hashed:
             self._count_key(bits)
 
@@ -259,7 +264,8 @@ class _Validator:
             raise ValueTooLargeError(
                 f"a Decimal of more than {DECIMAL_DIGITS_MAX} digits cannot be stored; store it as a str"
             )
-        self.needs_encoders = self.needs_encoders or _needs_text(item)
+        if _needs_text(item):
+            self.encoders[decimal.Decimal] = _encode_decimal
         return digits
 
     def _grow(self, size: int) -> None:
@@ -275,23 +281,21 @@ class _Validator:
             )
 
 
-def _is_naive(value: datetime.datetime) -> bool:
-    try:
-        return value.utcoffset() is None
-    except Exception as exc:  # a custom tzinfo may raise anything
-        raise EncodingError(f"a datetime's tzinfo raised an exception: {_reason(exc)}") from exc
-
-
 def _needs_text(value: decimal.Decimal) -> bool:
     """Return whether the value is infinite, NaN or negative zero, which tag 4 (mantissa and exponent) cannot encode."""
     return not value.is_finite() or (value.is_zero() and value.is_signed())
 
 
-def _encode_datetime(encoder: cbor2.CBOREncoder, value: datetime.datetime) -> None:
-    if _is_naive(value):
-        encoder.encode_semantic(_NAIVE_DATETIME_TAG, value.replace(tzinfo=None).isoformat())
+def _encode_datetime(encoder: cbor2.CBOREncoder, value: dates.datetime) -> None:
+    text = value.isoformat()
+    if value.utcoffset() is None:
+        encoder.encode_semantic(_NAIVE_DATETIME_TAG, text)
     else:
-        encoder.encode_datetime(value)
+        encoder.encode_semantic(_DATETIME_TAG, text.replace("+00:00", "Z"))
+
+
+def _encode_date(encoder: cbor2.CBOREncoder, value: dates.date) -> None:
+    encoder.encode_semantic(_DATE_TAG, value.isoformat())
 
 
 def _encode_decimal(encoder: cbor2.CBOREncoder, value: decimal.Decimal) -> None:
@@ -301,10 +305,7 @@ def _encode_decimal(encoder: cbor2.CBOREncoder, value: decimal.Decimal) -> None:
         encoder.encode_decimal(value)
 
 
-_ENCODERS: Final[dict[type, Callable[[cbor2.CBOREncoder, Any], Any]]] = {
-    datetime.datetime: _encode_datetime,
-    decimal.Decimal: _encode_decimal,
-}
+_DATE_ENCODERS: Final[dict[type, Any]] = {dates.datetime: _encode_datetime, dates.date: _encode_date}
 
 
 # -- decoding ----------------------------------------------------------------------------------------------------------
@@ -327,11 +328,24 @@ def _reject_tag(tag: cbor2.CBORTag, _immutable: bool) -> object:
     raise ValueError(f"unsupported CBOR tag {tag.tag}")
 
 
-def _decode_naive_datetime(text: str, _immutable: bool) -> datetime.datetime:
-    value = datetime.datetime.fromisoformat(text)
-    if value.tzinfo is not None:
+_parse_datetime: Final = dates.datetime.fromisoformat
+_parse_date: Final = dates.date.fromisoformat
+
+
+def _decode_datetime(text: str, _immutable: bool) -> dates.datetime:
+    if (value := _parse_datetime(text)).tzinfo is None:
+        raise ValueError("a datetime with this tag must have an offset")
+    return value
+
+
+def _decode_naive_datetime(text: str, _immutable: bool) -> dates.datetime:
+    if (value := _parse_datetime(text)).tzinfo is not None:
         raise ValueError("a naive datetime must not have an offset")
     return value
+
+
+def _decode_date(text: str, _immutable: bool) -> dates.date:
+    return _parse_date(text)
 
 
 def _decode_decimal_text(text: str, _immutable: bool) -> decimal.Decimal:
@@ -346,6 +360,8 @@ def _decode_decimal_text(text: str, _immutable: bool) -> decimal.Decimal:
 _UNSUPPORTED_TAGS: Final = (1, 5, 25, 28, 29, 30, 35, 36, 52, 54, 100, 256, 260, 261, 43000, 55799)
 _TAGS: Final[dict[int, Any]] = {
     **dict.fromkeys(_UNSUPPORTED_TAGS, _reject),
+    _DATETIME_TAG: _decode_datetime,
+    _DATE_TAG: _decode_date,
     _NAIVE_DATETIME_TAG: _decode_naive_datetime,
     _DECIMAL_TEXT_TAG: _decode_decimal_text,
 }
@@ -397,7 +413,7 @@ _REMEDIES: Final[tuple[tuple[Callable[[type], bool], str], ...]] = (
     (lambda kind: issubclass(kind, enum.Enum), "store its .value"),
     (lambda kind: kind is bytearray or kind is memoryview, "convert it with bytes()"),
     (_has_any_attribute("to_pydatetime"), "convert it with .to_pydatetime()"),  # pandas.Timestamp
-    (lambda kind: issubclass(kind, datetime.datetime), "convert it with datetime.fromisoformat(value.isoformat())"),
+    (lambda kind: issubclass(kind, dates.datetime), "convert it with datetime.fromisoformat(value.isoformat())"),
     (_has_any_attribute("to_dict"), "convert it with .to_dict()"),  # pandas.DataFrame, pandas.Series
     (lambda kind: hasattr(kind, "tolist") and not hasattr(kind, "__iter__"), "convert it with .item()"),
     (_has_any_attribute("tolist"), "convert it with .tolist()"),  # numpy.ndarray, array.array, pandas.Index

@@ -25,9 +25,10 @@ import dataclasses
 import os
 import uuid
 from collections.abc import Iterable
-from datetime import UTC, datetime
+from datetime import UTC
 
 from replikv.errors import ConfigurationError, CorruptionError, StorageError
+from replikv.introspection.dates import datetime
 from replikv.offline.restore import read_backup, read_state
 from replikv.storage.backups import Backup, BackupWriter
 from replikv.storage.fingerprints import Fingerprints

@@ -40,12 +40,13 @@ import os
 import shutil
 import uuid
 from collections.abc import Mapping
-from datetime import UTC, datetime
+from datetime import UTC
 from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
 
 from replikv.errors import ConfigurationError, DataDirInUseError, InternalError, ReplikvError, StorageError
+from replikv.introspection.dates import datetime
 from replikv.machine.base import StateMachine
 from replikv.machine.custom import raising_original
 from replikv.machine.envelope import unpack_commands

@@ -8,8 +8,9 @@ A cluster is ahead of the clock for up to a few hours after it has itself been r
 created from different sources of that period, the later one may therefore start lower.
 """
 
-from datetime import UTC, datetime
+from datetime import UTC
 
+from replikv.introspection.dates import datetime
 from replikv.machine.replica import NUMBERS_LEFT_OUT
 from replikv.storage.generations import POSITIONS_PER_S
 

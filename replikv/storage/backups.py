@@ -16,12 +16,13 @@ import struct
 import uuid
 from collections.abc import Iterator
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import UTC
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
 
 from replikv.errors import ConfigurationError, StorageError
+from replikv.introspection.dates import datetime
 from replikv.storage.chunkfile import ChunkFileReader, ChunkFileWriter, ChunkFormat
 from replikv.storage.filesystem import TEMPORARY_SUFFIX, File, FileSystem, OsFile
 from replikv.storage.fingerprints import Fingerprints

@@ -21,8 +21,10 @@ import hashlib
 import itertools
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, timedelta
 from typing import Final, NamedTuple, Self
+
+from replikv.introspection.dates import datetime
 
 __all__ = [
     "CHOSEN_PREFIX",

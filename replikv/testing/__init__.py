@@ -33,12 +33,9 @@ To check the data recorded during a run:
 - :mod:`~replikv.testing.watch_validation`: checks watch events
 - :mod:`~replikv.testing.traces`: checks the steps of Raft cores against etcd's TLA+ specification
 
-If you freeze time with freezegun, as described in docs/testing.md, expect two side effects:
-
-- ``ignore=["replikv", "trio"]`` also exempts the functions that those packages call. In a job, ``time.time()`` may
-  therefore return the real time, although ``datetime.now()`` stays frozen.
-- ``datetime.now()`` returns a subclass of ``datetime``, which the map rejects with EncodingError. Store the result of
-  ``isoformat()``, or use time-machine.
+If you freeze time with freezegun, as described in docs/testing.md, ``ignore=["replikv", "trio"]`` also exempts the
+functions that those packages call. In a job, ``time.time()`` may therefore return the real time, although
+``datetime.now()`` stays frozen.
 """
 
 import importlib

@@ -374,3 +374,11 @@ def test_random_bytes_decode_or_raise_encoding_error(data: bytes) -> None:
 def test_encoded_values_compare_as_in_python(left: object, right: object, expected: bool) -> None:
     """Encoded values are equal if the decoded ones are equal in Python."""
     assert expected == equal_values(encode_value(left, MIB), encode_value(right, MIB))
+
+
+@given(st.dates() | st.datetimes(timezones=st.timezones() | st.just(UTC)))
+def test_dates_have_the_standard_encoding_of_cbor2(value):
+    """0.7.0 reads and writes them with cbor2's own code."""
+    with contextlib.suppress(cbor2.CBORDecodeError):  # as for an offset of less than a minute
+        expected = cbor2.loads(data := cbor2.dumps(value))
+        assert (data, repr(expected)) == (encode_value(value, 100), repr(decode_value(data)))

@@ -76,31 +76,94 @@ with freeze_time("2024-03-01", IGNORE, real_asyncio=True):
     asyncio.run(main())
 """
 
-DATETIMES = """
-import datetime, pytest
-from replikv import EncodingError
-from replikv.blocking import Cluster
-from replikv.blocking.recipes import Schedule
+DATES = """
+import contextlib, dataclasses, datetime, importlib, pkgutil, sys, typing, zoneinfo
+import msgspec, pydantic
 
-cluster = Cluster("a")
-schedule = Schedule(cluster)
+ZONE, STANDARD = zoneinfo.ZoneInfo("Europe/Paris"), (datetime.datetime, datetime.date)
+EARLIER = {"at": datetime.datetime(2020, 1, 1, tzinfo=ZONE), "naive": [datetime.datetime(2020, 1, 1)], "on": None}
 
-@schedule.every(days=1)
-def report():
-    cluster.store["reported"] = datetime.datetime.now().isoformat()
+class Model(pydantic.BaseModel):
+    at: datetime.datetime
+    naive: list[datetime.datetime]
+    on: datetime.date | None
 
-with freeze_time("2024-03-01", IGNORE), cluster:
-    schedule.run_now("report")
-    assert cluster.store["reported"] == "2024-03-01T00:00:00"
-    with pytest.raises(EncodingError):
-        cluster.store["reported"] = datetime.datetime.now(datetime.UTC)
+class Struct(msgspec.Struct):
+    at: datetime.datetime
+    naive: list[datetime.datetime]
+    on: datetime.date | None
+
+@dataclasses.dataclass
+class Order:
+    at: typing.Annotated[datetime.datetime, ZONE]
+    naive: list[datetime.datetime]
+    on: datetime.date | None
+
+@dataclasses.dataclass
+class Sale:
+    ends: datetime.datetime | None = None
+    days: tuple[datetime.date, ...] = ()
+
+def now():
+    return {"at": datetime.datetime.now(ZONE), "naive": [datetime.datetime.now()], "on": datetime.date.today()}
+
+def check(fields):
+    from replikv.blocking import Cluster
+    from replikv.blocking.recipes import Schedule
+
+    cluster, sale = Cluster("a"), Sale()
+    cluster.bind("sale/", sale)
+    store, schedule = cluster.store, Schedule(cluster)
+
+    @schedule.every(days=1)
+    def report(run):
+        store["reported"] = [run.due, datetime.date.today()]
+
+    with cluster:
+        store["plain"] = fields
+        assert (fields, STANDARD[0]) == (store["plain"], type(store["plain"]["at"]))
+        for kind in Order, Model, Struct:
+            typed = store.typed(f"{kind.__name__}/", kind, version=2, upgrade={1: lambda old: old | fields})
+            store[f"{kind.__name__}/old"] = {"schema-version": 1}
+            typed["new"] = kind(**fields)
+            assert kind(**fields) == typed["new"] == typed["old"]
+            assert typed.compare_and_set("new", kind(**fields), kind(**EARLIER))
+        store.update({"sale/ends": fields["at"], "sale/days": [fields["on"] or "2024-03-01"]})
+        assert Sale(fields["at"], (fields["on"] or datetime.date(2024, 3, 1),)) == sale
+        schedule.run_now("report")
+        assert datetime.date.today() == store["reported"][1]
+
+def import_everything():
+    import replikv
+
+    names = [module.name for module in pkgutil.walk_packages(replikv.__path__, "replikv.")]
+    wanted = [name for name in names if not name.startswith(("replikv.testing", "replikv.web.django", "replikv.__"))]
+    for name in wanted:
+        with contextlib.suppress(ImportError):  # an extra is missing
+            yield importlib.import_module(name)
+
+if sys.argv[1:] == ["early"]:
+    modules = list(import_everything())
+with freeze_time("2024-03-01", IGNORE):
+    modules, frozen = list(import_everything()), now()
+    check(frozen)
+    check(EARLIER)
+check(frozen)
+check(now())
+kept = [
+    (module.__name__, name)
+    for module in modules
+    for name, value in vars(module).items()
+    if isinstance(value, type | tuple | frozenset | dict | datetime.date) and "FakeDate" in repr(value)
+]
+assert [] == kept, kept
 """
 
 
-def run(program):
+def run(program, *arguments):
     """Run a program, in which ``IGNORE`` stands for the argument that the manual recommends."""
     (ignore,) = set(re.findall(r"ignore=\[.*?\]", (ROOT / "docs" / "testing.md").read_text("utf-8")))
-    done = python("-c", "from freezegun import freeze_time\n" + program.replace("IGNORE", ignore))
+    done = python("-c", "from freezegun import freeze_time\n" + program.replace("IGNORE", ignore), *arguments)
     assert 0 == done.returncode, done.stderr
 
 
@@ -120,5 +183,10 @@ def test_the_manuals_arguments_prevent_the_remaining_hangs(program):
     run(program)
 
 
-def test_a_job_sees_the_frozen_date_and_can_store_it_only_as_text():
-    run(DATETIMES)
+@pytest.mark.parametrize(
+    ("program", "imported"),
+    [(DATES, "early"), (DATES, "late"), (DATES.replace(", IGNORE", ""), "early")],
+    ids=["imported before", "imported while frozen", "without ignore"],
+)
+def test_dates_are_stored_and_read_during_and_after_a_freeze(program, imported):
+    run(program, imported)

@@ -3,12 +3,13 @@
 import contextlib
 import os
 from collections.abc import Awaitable, Callable, Iterator
-from datetime import UTC, datetime
+from datetime import UTC
 from typing import Any
 
 import trio
 
 from replikv.errors import StorageError
+from replikv.introspection.dates import datetime
 from replikv.machine.replica import Replica
 from replikv.peer.snapshots.slices import chunks_in_slices
 from replikv.process.threads import run_in_thread

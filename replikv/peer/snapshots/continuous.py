@@ -16,12 +16,13 @@ import itertools
 import math
 import uuid
 from collections.abc import Awaitable, Callable, Iterator
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, timedelta
 from typing import ClassVar, Final, NamedTuple
 
 import trio
 
 from replikv.errors import ClusterClosedError, CorruptionError, InternalError, StorageError, UnavailableError
+from replikv.introspection.dates import datetime
 from replikv.machine.custom import MachineSnapshotError
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.opaque import OpaqueMachine

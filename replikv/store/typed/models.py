@@ -11,7 +11,6 @@ comparison, because they may depend on the time or on the process.
 import abc
 import contextlib
 import dataclasses
-import datetime
 import decimal
 import enum
 import functools
@@ -23,6 +22,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from replikv.errors import ConfigurationError, EncodingError, ValueTooLargeError
+from replikv.introspection import dates
 from replikv.introspection.fields import fields_of, is_secret_class, library_of, types_in
 from replikv.introspection.texts import NO_SECRETS, from_text, is_stored_as_text, to_text
 from replikv.machine.values import decode_value, encode_value
@@ -33,7 +33,7 @@ from replikv.store.typed.shapes import MismatchError, as_read, check_recurs, des
 __all__ = ["ModelCodec", "model_codec_of"]
 
 
-_MSGSPEC_TYPES: Final = (bytes, datetime.datetime, datetime.date, decimal.Decimal, uuid.UUID)
+_MSGSPEC_TYPES: Final = (bytes, dates.datetime, dates.date, decimal.Decimal, uuid.UUID)
 """The types that msgspec should store unchanged instead of converting them to str."""
 
 _ATOMS: Final = frozenset({types.NoneType, bool, int, float, str, *_MSGSPEC_TYPES})
@@ -310,7 +310,7 @@ def _plain(value: Any, converted: list[Any]) -> Any:
         return to_text(value)
     if is_secret_class(kind):
         raise MismatchError(NO_SECRETS)
-    return value
+    return dates.standard_value(value)
 
 
 def _plain_item(key: object, item: Any, converted: list[Any]) -> Any:
@@ -335,7 +335,7 @@ def _custom(kind: Any, plain: object) -> Any:
 
 def _same(stored: Any, dumped: Any) -> bool:
     """Return whether ``stored`` is a stored form of ``dumped``. An int may match a float, and NaN matches NaN."""
-    kind, other = type(stored), dumped.__class__
+    kind, other = dates.standard_class(type(stored)), dates.standard_class(dumped.__class__)
     if kind in _SETS and other in _SETS:
         return bool(stored == dumped) or same_values(stored, _plain(dumped, []))
     if kind is not other and not (kind is int and other is float):
@@ -344,7 +344,7 @@ def _same(stored: Any, dumped: Any) -> bool:
     if stored == dumped or (stored != stored and dumped != dumped):  # only NaN differs from itself
         return True
     # In the hour that repeats when daylight saving time ends, datetimes in different zones are never equal.
-    return kind is datetime.datetime and stored.isoformat() == dumped.isoformat()
+    return isinstance(stored, dates.datetime) and stored.isoformat() == dumped.isoformat()
 
 
 # -- pydantic's computed fields ----------------------------------------------------------------------------------------

@@ -18,6 +18,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from replikv.errors import ConfigurationError, SchemaError, ValueTooLargeError
+from replikv.introspection import dates
 from replikv.introspection.annotations import hints_of, members_of, recursive_alias_in, resolved, signature_of
 from replikv.introspection.fields import is_secret_class
 from replikv.introspection.texts import NO_SECRETS, is_ip_pair, is_stored_as_text
@@ -58,7 +59,7 @@ VERSION_ENTRY: Final = "schema-version"
 _ATOMS: Final[frozenset[object]] = frozenset(
     {
         *(type(None), bool, int, str, bytes),
-        *(datetime.datetime, datetime.date, decimal.Decimal, uuid.UUID),
+        *(dates.datetime, dates.date, decimal.Decimal, uuid.UUID),
     }
 )
 _STORABLE: Final = (
@@ -223,7 +224,7 @@ class _Shapes:
                 " TYPE_CHECKING"
             )
         if zones := [note for note in notes if isinstance(note, datetime.tzinfo)]:
-            if annotation is not datetime.datetime or len(zones) > 1:
+            if annotation not in ZonedShape.kinds or len(zones) > 1:
                 raise ConfigurationError(f"{where}: annotate a datetime with one time zone: Annotated[datetime, zone]")
             return ZonedShape(zones[0])
         if annotation is Any or annotation is object:

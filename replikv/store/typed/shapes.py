@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from replikv.errors import EncodingError, ValueTooLargeError
+from replikv.introspection import dates
 from replikv.introspection.texts import from_text, to_text
 from replikv.machine.values import decode_value, encode_value
 from replikv.masking import error_text, without_passwords
@@ -112,13 +113,13 @@ class Shape(abc.ABC):
 
     def encode(self, value: Any) -> Any:
         """Convert an object to plain data. Raise MismatchError if it does not match the type."""
-        if not self._accepts(value):
+        if not self._accepts(value) and not self._accepts(value := dates.standard_value(value)):
             raise MismatchError.of(self.description, value)
         return self._to_plain(value)
 
     def decode(self, plain: Any) -> Any:
         """Convert plain data to an object. Raise MismatchError if it does not match the type."""
-        if type(plain) not in self.kinds:
+        if type(plain) not in self.kinds and type(plain := dates.standard_value(plain)) not in self.kinds:
             raise MismatchError.of(self.description, plain)
         return self._from_plain(plain)
 
@@ -163,7 +164,7 @@ class AtomShape(Shape):
 class ZonedShape(Shape):
     """A datetime in a given time zone. Only its UTC offset is stored, and the zone is restored on reading."""
 
-    kinds = frozenset({datetime.datetime})
+    kinds = frozenset({dates.datetime})
     hashed = True
 
     def __init__(self, zone: datetime.tzinfo) -> None:
@@ -171,7 +172,7 @@ class ZonedShape(Shape):
         self.description = f"datetime with a time zone, for {zone}"
 
     def _accepts(self, value: Any) -> bool:
-        return type(value) is datetime.datetime and value.tzinfo is not None
+        return type(value) in self.kinds and value.tzinfo is not None
 
     def _from_plain(self, plain: Any) -> Any:
         if plain.tzinfo is None:
