@@ -77,10 +77,7 @@ _BRIDGED_PASSAGES: Final = {
             " the cluster."
         ),
     },
-    "Balancer": {
-        ", as measured by trio's clock": "",
-        ", unless the registry overrides :meth:`ServiceRegistry.resolve`": "",
-    },
+    "Balancer": {", as measured by trio's clock": ""},
 }
 """Replacements that apply to both the asyncio and the threads API."""
 

@@ -415,6 +415,8 @@ class Writer:
         doc += self.fast_path(name, member)
         if member == "subscribe":  # before the start, the call would fail without reaching the trio method's advice
             doc += "    self._wrapped._check_can_subscribe()\n"
+        if member == "balancer":  # the trio method cannot see a subclass of the wrapper
+            doc += f"    {self.use('replikv.recipes.registry', 'check_resolve')}(self, {name})\n"
         body = f"{self.def_line(member, function)}\n{doc}    return {self.forwarding_call(name, member, function)}"
         if decorator := getattr(static, "checked_by", None):
             body = f"@{self.use(decorator.__module__, decorator.__name__)}\n{body}"

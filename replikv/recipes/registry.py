@@ -2,17 +2,19 @@
 
 import contextlib
 import dataclasses
-import inspect
 import itertools
+import math
 import secrets
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
-from typing import Any, get_origin
+from typing import Any, Final
 
 import trio
 
 from replikv import ClusterClosedError, ConfigurationError, ReplikvError, Store
+from replikv.process.logs import get_logger
 from replikv.recipes.arguments import check_seconds
 from replikv.recipes.changes import wait_changed
+from replikv.recipes.failures import failure_test, is_plain_function
 from replikv.recipes.names import check_store, recipe_prefix
 from replikv.recipes.registration import Registration
 from replikv.services.drains import EndpointKeys
@@ -21,6 +23,9 @@ from replikv.store.lowlevel.records import choose_key
 from replikv.store.lowlevel.runs import pinned, run_local
 
 __all__ = ["Balancer", "Endpoint", "EndpointWatch", "NoEndpointError", "Registration", "ServiceRegistry"]
+
+EMPTY_WARNING_S: Final = 1.0
+"""How long calls wait for an endpoint before that is logged. Workers hand an address over much faster."""
 
 
 class NoEndpointError(ReplikvError, LookupError):
@@ -80,14 +85,22 @@ class ServiceRegistry:
         address: str,
         *,
         metadata: Mapping[str, Any] | None = None,
-        wait: bool = True,
-        withdraw_on_stop: bool = False,
+        wait: bool | None = None,
+        withdraw_on_stop: bool | None = None,
     ) -> AsyncGenerator[Registration]:
         """Return a context manager that keeps an endpoint registered for a service while the block runs.
 
         The block is entered once a majority has the endpoint on disk, and exiting it removes the endpoint. An exception
         raised in the body propagates unchanged. If the call is cancelled, the endpoint disappears within ``ttl_s`` at
         the latest.
+
+        A server can start during an outage. The block is then entered once the cluster has had no leader for three
+        election timeouts, or the first attempt has timed out, and the endpoint is listed when there is a quorum.
+
+        The listing ends within half a second once uvicorn or gunicorn has told this process to stop, or later while the
+        main thread is inside a long C call. The body keeps running, and other workers that have registered the address
+        list it again. If another server or your application handles SIGTERM, the listing ends with the block. If
+        nothing handles it, the signal kills the process.
 
         If the process dies or is partitioned from the cluster, the endpoint also disappears within ``ttl_s``. A
         partitioned process keeps running the body, because clients may still be able to reach it, and registers again
@@ -104,30 +117,26 @@ class ServiceRegistry:
             service: The name of the service. Must not contain a slash.
             address: Any string that tells clients how to connect.
             metadata: Plain data to publish with the endpoint.
-            wait: If false, enter the block at once, and list the endpoint as soon as the cluster allows. A host that is
-                already a member can then start its server without a quorum. Invalid arguments still raise, but other
-                errors are logged and retried.
-            withdraw_on_stop: End the listing within half a second once uvicorn or gunicorn has told this process to
-                stop, instead of after its last request. The body keeps running, and other workers that have registered
-                the address list it again. It can take longer while the main thread is inside a long C call. If another
-                server or your application handles SIGTERM, this option has no effect, and the warning
-                ``service will not be withdrawn`` is logged. If nothing handles SIGTERM, the signal kills the process,
-                and the endpoint stays listed for up to ``ttl_s``, as after a crash.
+            wait: If false, enter the block at once. Invalid arguments still raise, but other errors are logged and
+                retried. If true, raise instead of entering the block during an outage.
+            withdraw_on_stop: If false, stay listed until the block exits, even if the server is stopping. If true, log
+                the warning ``service will not be withdrawn`` where replikv cannot see the server stop.
 
         Raises:
             ConfigurationError: The name is invalid, or the address is not a str.
             EncodingError: The metadata is not plain data, or is too large.
-            UnavailableError, OutcomeUnknownError: The service could not be registered when the block was entered.
+            QuotaExceededError: The cluster has no room for the endpoint or its lease.
+            UnavailableError, OutcomeUnknownError: ``wait`` is true, and the cluster did not respond in time.
         """
-        registration = Registration(EndpointKeys(self._store, service, address), self._ttl_s, metadata)
+        registration = Registration(
+            EndpointKeys(self._store, service, address), self._ttl_s, metadata, withdraw_on_stop
+        )
         self._store.check_thread()
         failure: BaseException | None = None
         async with trio.open_nursery() as nursery:
             # Catch the exception and re-raise it outside the nursery, which would otherwise wrap it in a group.
             try:
-                await nursery.start(registration._keep_registered, wait)
-                if withdraw_on_stop:
-                    nursery.start_soon(registration._withdraw_on_stop)
+                await registration._start(nursery, wait)
                 yield registration
             except BaseException as exc:
                 failure = exc
@@ -157,9 +166,9 @@ class ServiceRegistry:
                 the address sooner. An automatic quorum recovery revokes every lease, and so ends such a drain early.
 
         Raises:
-            ConfigurationError: An argument is invalid, or nothing would list the endpoint again, because an etcd client
-                wrote it or it has no lease that a process renews. A key that you have put with a lease of your own
-                cannot be told from a registration, so it is deleted, and :meth:`resume` does not restore it.
+            ConfigurationError: An argument is invalid, or the endpoint does not come from :meth:`register`, so nothing
+                would list it again. While a member runs 0.7.0, a key that you have put with a lease of your own cannot
+                be told from a registration, so it is deleted, and :meth:`resume` does not restore it.
         """
         return (await EndpointKeys(self._store, service, address).drain(ttl_s)).was_listed
 
@@ -215,14 +224,15 @@ class ServiceRegistry:
         service: str,
         *,
         retry_after_s: float = 5.0,
-        failures: type[Exception] | tuple[type[Exception], ...] | Callable[[Exception], object] = Exception,
+        failures: type[Exception] | tuple[type[Exception], ...] | Callable[[Exception], object] | None = None,
         where: Callable[[Endpoint], object] | None = None,
-        random_start: bool = False,
+        random_start: bool = True,
     ) -> Balancer:
         """Return a :class:`Balancer` that picks a service's endpoints round-robin, avoiding recent failures.
 
-        Without ``random_start``, every balancer begins with the lowest address. Short-lived clients then all call the
-        same server, and so does a program that creates a balancer for each call.
+        Every exception counts as a failure of the endpoint, unless it blames the request or was raised ``from`` one
+        that does. That is an HTTP status below 500 from httpx, httpx2, requests, aiohttp or urllib, or a gRPC status
+        that corresponds to one, such as ``NOT_FOUND``.
 
         If a function passed as ``failures`` or ``where`` raises an exception, that exception propagates to the caller.
 
@@ -230,15 +240,29 @@ class ServiceRegistry:
             service: The name of the service.
             retry_after_s: How many seconds to avoid an endpoint after a failure. The default is half of the time that a
                 dead process stays listed with the registry's default ``ttl_s``.
-            failures: The exceptions that count against an endpoint in :meth:`Balancer.endpoint`: classes, as in an
-                ``except`` clause, or a function that returns whether an exception counts. An exception group counts if
-                any of its members does. In urllib and requests, the error for a status such as 404 is an OSError too.
+            failures: Count these exceptions instead in :meth:`Balancer.endpoint`: classes, as in an ``except`` clause,
+                or a function that returns whether an exception counts. An exception group counts if any of its members
+                does.
             where: Pick only the endpoints for which this function is true. It is called during each pick, and must
                 depend only on the endpoint. The metadata of an etcd client's endpoint may be a str.
-            random_start: Begin the rotation at a random endpoint. Each forked worker chooses its own.
+            random_start: Begin the rotation at a random endpoint, which each forked worker chooses for itself. If
+                false, begin at the lowest address.
+
+        Raises:
+            ConfigurationError: An argument is invalid, or a subclass overrides :meth:`resolve`. Use ``where`` instead.
         """
+        check_resolve(self, ServiceRegistry)
         return Balancer(
             self, self._store, service, retry_after_s, failures=failures, where=where, random_start=random_start
+        )
+
+
+def check_resolve(registry: Any, base: Any) -> None:
+    """Raise ConfigurationError if a registry of any API overrides ``resolve``, which a balancer would ignore."""
+    if getattr(registry.resolve, "__func__", None) is not base.resolve:
+        raise ConfigurationError(
+            f"{type(registry).__name__} overrides resolve(), which a balancer does not call; to restrict the endpoints,"
+            " use a plain ServiceRegistry and pass a filter, as in balancer(service, where=is_nearby)"
         )
 
 
@@ -287,6 +311,8 @@ class _Rotation:
         """The lowest address that the next pick prefers, which is just after the last pick. None before the first."""
         self.failed: dict[tuple[str, int], float] = {}
         """The time at which each registered endpoint last failed, keyed by (address, registration)."""
+        self.warn_at: float | None = None
+        """When to log that calls are waiting. None if none has waited since the last pick, and infinite once logged."""
 
     def now(self) -> float:
         """Return the time in the first trio loop that used the balancer, because each loop has a different epoch."""
@@ -304,7 +330,7 @@ class Balancer:
 
     A failure is remembered for an address and its lease, so a new registration at the same address counts as a new
     endpoint, and so does each write with ``ttl_s``. The failure of an endpoint without a lease is forgotten when
-    another endpoint is picked while its key is missing, unless the registry overrides :meth:`ServiceRegistry.resolve`.
+    another endpoint is picked while its key is missing.
 
     Failures are tracked only within this process, because other processes may still be able to reach the endpoint.
     Endpoints are read from the local replica, and picked in order of address.
@@ -317,14 +343,14 @@ class Balancer:
         service: str,
         retry_after_s: float,
         *,
-        failures: object = Exception,
+        failures: object = None,
         where: Callable[[Endpoint], object] | None = None,
-        random_start: bool = False,
+        random_start: bool = True,
     ) -> None:
         check_seconds("retry_after_s", retry_after_s, or_zero=True)
-        if where is not None and not _is_plain_function(where):
+        if where is not None and not is_plain_function(where):
             raise ConfigurationError(f"where must be a plain function that takes an Endpoint, not {where!r:.100}")
-        self._is_failure = _failure_test(failures)
+        self._is_failure = failure_test(failures)
         self._where = where
         self._random_start = random_start
         self._registry = registry
@@ -342,10 +368,8 @@ class Balancer:
         endpoints = self._in_turn()
         first = next(endpoints, None)
         if first is None:
-            which = "" if self._where is None else " that pass the filter"
             raise NoEndpointError(
-                f"the service {self._service!r} has no endpoints{which}; wait for one with endpoint(), or check the"
-                " name against registry.services()"
+                f"{self._describe_lack()}; wait for one with endpoint(), or check the name against registry.services()"
             )
         rotation = self._rotation()
         now = rotation.now()
@@ -361,33 +385,28 @@ class Balancer:
             avoided.append(chosen)
         else:
             chosen = min(avoided, key=lambda endpoint: (failed[_name(endpoint)], endpoint.address))
-        rotation.start = chosen.address + "\0"
+        rotation.start, rotation.warn_at = chosen.address + "\0", None
         return chosen
 
-    def _has_plain_registry(self) -> bool:
-        """Return whether the endpoints are the service's keys. A subclass of the registry may choose others."""
-        return getattr(self._registry.resolve, "__func__", None) is ServiceRegistry.resolve
+    def _describe_lack(self) -> str:
+        return f"the service {self._service!r} has no endpoints{'' if self._where is None else ' that pass the filter'}"
 
     def _was_removed(self, address: str, registration: int) -> bool:
         """Return whether an endpoint without a lease is gone. Nothing else tells it from the next at its address."""
-        return not registration and self._has_plain_registry() and self._prefix + address not in self._store
+        return not registration and self._prefix + address not in self._store
 
     def _in_turn(self) -> Iterator[Endpoint]:
         """Yield the endpoints that ``where`` accepts: those after the last pick, and then all of them."""
         registry, service, prefix, where = self._registry, self._service, self._prefix, self._where
-        is_plain = self._has_plain_registry()
-        resolved = [] if is_plain else registry.resolve(service)
 
         def eligible(start: str) -> Iterator[Endpoint]:
-            for endpoint in registry._endpoints(service, prefix, prefix + start) if is_plain else resolved:
-                if endpoint.address >= start and (where is None or where(endpoint)):
-                    yield endpoint
+            return filter(where, registry._endpoints(service, prefix, prefix + start))
 
         # A random start uses ``secrets``, because a program may give ``random`` the same seed in every process.
         if (start := self._rotation().start) is None:
             if not self._random_start:
                 start = "\0"
-            elif is_plain and where is None:
+            elif where is None:
                 start = choose_key(self._store, prefix, secrets.randbelow).removeprefix(prefix)
             else:
                 start = secrets.choice([endpoint.address for endpoint in eligible("")] or [""])
@@ -407,8 +426,10 @@ class Balancer:
     async def endpoint(self) -> AsyncGenerator[Endpoint]:
         """Return a context manager that yields the next endpoint, waiting until one is available.
 
-        An exception raised in the body counts as a failure of the endpoint, unless the balancer's ``failures`` excludes
-        it. For a timeout to count, set it inside the block::
+        The wait has no limit, and is logged as ``waiting for an endpoint`` after a second.
+
+        An exception raised in the body counts as a failure of the endpoint, unless it blames the request (see
+        :meth:`ServiceRegistry.balancer`). For a timeout to count, set it inside the block::
 
             async with payments.endpoint() as endpoint:
                 with trio.fail_after(1.0):
@@ -424,7 +445,7 @@ class Balancer:
                 endpoint = self.pick()
                 break
             except NoEndpointError:
-                await wait_changed(self._store, self._prefix, since=revision)
+                await self._wait_changed(revision)
         rotation = self._rotation()  # the body may outlast this run
         try:
             yield endpoint
@@ -435,6 +456,19 @@ class Balancer:
         if self._is_current(rotation):
             self.report_success(endpoint)
 
+    async def _wait_changed(self, revision: int) -> None:
+        """Wait for the endpoints to change, or return early. However many calls wait, only one of them logs it."""
+        rotation = self._rotation()
+        now = rotation.now()
+        if rotation.warn_at is None:
+            rotation.warn_at = now + EMPTY_WARNING_S
+        elif now >= rotation.warn_at:
+            rotation.warn_at = math.inf
+            reason = f"{self._describe_lack()}; check its name, and any drains, with: replikv services"
+            get_logger("registry").warning("waiting for an endpoint", service=self._service, reason=reason)
+        with trio.move_on_after(rotation.warn_at - now):
+            await wait_changed(self._store, self._prefix, since=revision)
+
     def _is_current(self, rotation: _Rotation) -> bool:
         try:
             return self._rotation() is rotation
@@ -444,27 +478,3 @@ class Balancer:
 
 def _name(endpoint: Endpoint) -> tuple[str, int]:
     return endpoint.address, endpoint.registration
-
-
-def _is_plain_function(function: object) -> bool:
-    is_type = isinstance(function, type) or get_origin(function) is not None  # such as typing.Union
-    return callable(function) and not is_type and not inspect.iscoroutinefunction(function)
-
-
-def _failure_test(failures: Any) -> Callable[[Exception], bool]:
-    """Return a function that says whether an exception counts as a failure."""
-    is_function = _is_plain_function(failures)
-    classes = () if is_function else failures if isinstance(failures, tuple) else (failures,)
-    if not all(isinstance(each, type) and issubclass(each, Exception) for each in classes):
-        raise ConfigurationError(
-            f"failures must be a subclass of Exception, a tuple of them or a plain function, not {failures!r:.100}"
-        )
-
-    def counts(error: Exception) -> bool:
-        if isinstance(error, classes):
-            return True
-        if isinstance(error, ExceptionGroup):
-            return any(map(counts, error.exceptions))
-        return is_function and bool(failures(error))
-
-    return counts

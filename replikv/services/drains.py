@@ -6,25 +6,32 @@ revocation that an outage delays could hit a later lease with the same ID.
 
 Invariant: the record is written in the transaction that deletes the endpoint's key, and a registration creates that key
 only in a transaction that finds no record.
+
+Only a registration lists its address again after a drain, so any other key is refused. A registration is recognized by
+its *mark*, the key ``_replikv/listed/1/LEASE`` on the same lease, whose value is the endpoint's key.
+
+Invariant: the mark is written no later than the endpoint's key is attached to the lease.
 """
 
 import contextlib
 from typing import Final, NamedTuple
 
 from replikv.errors import ConfigurationError, OutcomeUnknownError, ValueTooLargeError
-from replikv.machine.reserved_keys import DRAINS_PREFIX
+from replikv.machine.reserved_keys import DRAINS_PREFIX, RESERVED_PREFIX
 from replikv.store.entry import Entry
 from replikv.store.grants import not_granted
+from replikv.store.leases import Lease
 from replikv.store.lowlevel.records import scope_of
 from replikv.store.lowlevel.runs import pinned, replicator_of
-from replikv.store.lowlevel.writes import check_ttl, encoded_key
+from replikv.store.lowlevel.writes import check_put, check_ttl, encoded_key
 from replikv.store.store import Store
 from replikv.store.transact import Transaction
-from replikv.store.txn import Compare
+from replikv.store.txn import Compare, Put
 
 __all__ = ["PREFIX", "EndpointKeys"]
 
 PREFIX: Final = DRAINS_PREFIX + "1/"
+MARKS_PREFIX: Final = RESERVED_PREFIX + "listed/1/"
 
 
 class Drained(NamedTuple):
@@ -64,6 +71,15 @@ class EndpointKeys:
         """Whether the local replica has the record."""
         return self.record in self.root
 
+    def marking(self, lease: Lease) -> list[Put]:
+        """Return the writes that mark a lease as a registration's. There are none if the cluster's limits forbid it."""
+        key = f"{MARKS_PREFIX}{lease.id}"
+        try:
+            check_put(self.root, key, self.endpoint, lease.ttl_s)
+        except ValueTooLargeError:
+            return []
+        return [Put(key, self.endpoint, lease.id)]
+
     async def drain(self, ttl_s: float | None) -> Drained:
         """Implement :meth:`ServiceRegistry.drain`."""
         root, lease = self.root, None
@@ -97,19 +113,26 @@ class EndpointKeys:
         return tx.delete(self.endpoint)
 
     def _check_registered(self, source: Store | Transaction) -> None:
-        """Raise ConfigurationError if the key exists without a registration's lease.
-
-        The cluster assigns the ID of such a lease, whereas the gateway chooses those of etcd clients. A key that the
-        application has put with a lease of its own looks exactly like a registration.
-        """
+        """Raise ConfigurationError if the key exists without a registration's lease."""
         if (entry := _entry(source, self.endpoint)) is None:
             return
-        leases = replicator_of(self.root).replica.map.leases
-        if entry.lease is None or entry.lease in leases.numbers or entry.lease in leases.key_leases:
+        mark = _entry(source, f"{MARKS_PREFIX}{entry.lease}")
+        if not (mark.value == self.endpoint if mark else self._may_be_unmarked(entry.lease)):
             raise ConfigurationError(
                 f"{self.endpoint!r:.200} cannot be drained: register() did not list it, so nothing would list it again"
                 " afterwards; stop its server, or delete the key"
             )
+
+    def _may_be_unmarked(self, lease: int | None) -> bool:
+        """Return whether a lease may be that of a registration by 0.7.0, which looks like an application's own lease.
+
+        The cluster assigns the ID of such a lease, whereas the gateway chooses those of etcd clients.
+        """
+        replicator = replicator_of(self.root)
+        leases = replicator.replica.map.leases
+        if lease is None or lease in leases.numbers or lease in leases.key_leases:
+            return False
+        return not replicator.marks_registrations()
 
     async def resume(self) -> bool:
         """Implement :meth:`ServiceRegistry.resume`."""

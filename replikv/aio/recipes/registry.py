@@ -11,6 +11,7 @@ from replikv import recipes
 from replikv.aio.base import IteratorWrapper, RecipeWrapper, unwrap
 from replikv.aio.store import Store
 from replikv.recipes import Endpoint
+from replikv.recipes.registry import check_resolve
 
 __all__ = ["Balancer", "EndpointWatch", "Registration", "ServiceRegistry"]
 
@@ -53,14 +54,22 @@ class ServiceRegistry(RecipeWrapper[recipes.ServiceRegistry]):
         address: str,
         *,
         metadata: Mapping[str, Any] | None = None,
-        wait: bool = True,
-        withdraw_on_stop: bool = False,
+        wait: bool | None = None,
+        withdraw_on_stop: bool | None = None,
     ) -> AbstractAsyncContextManager[Registration]:
         """Return a context manager that keeps an endpoint registered for a service while the block runs.
 
         The block is entered once a majority has the endpoint on disk, and exiting it removes the endpoint. An exception
         raised in the body propagates unchanged. If the call is cancelled, the endpoint disappears within ``ttl_s`` at
         the latest.
+
+        A server can start during an outage. The block is then entered once the cluster has had no leader for three
+        election timeouts, or the first attempt has timed out, and the endpoint is listed when there is a quorum.
+
+        The listing ends within half a second once uvicorn or gunicorn has told this process to stop, or later while the
+        main thread is inside a long C call. The body keeps running, and other workers that have registered the address
+        list it again. If another server or your application handles SIGTERM, the listing ends with the block. If
+        nothing handles it, the signal kills the process.
 
         If the process dies or is partitioned from the cluster, the endpoint also disappears within ``ttl_s``. A
         partitioned process keeps running the body, because clients may still be able to reach it, and registers again
@@ -77,20 +86,16 @@ class ServiceRegistry(RecipeWrapper[recipes.ServiceRegistry]):
             service: The name of the service. Must not contain a slash.
             address: Any string that tells clients how to connect.
             metadata: Plain data to publish with the endpoint.
-            wait: If false, enter the block at once, and list the endpoint as soon as the cluster allows. A host that is
-                already a member can then start its server without a quorum. Invalid arguments still raise, but other
-                errors are logged and retried.
-            withdraw_on_stop: End the listing within half a second once uvicorn or gunicorn has told this process to
-                stop, instead of after its last request. The body keeps running, and other workers that have registered
-                the address list it again. It can take longer while the main thread is inside a long C call. If another
-                server or your application handles SIGTERM, this option has no effect, and the warning
-                ``service will not be withdrawn`` is logged. If nothing handles SIGTERM, the signal kills the process,
-                and the endpoint stays listed for up to ``ttl_s``, as after a crash.
+            wait: If false, enter the block at once. Invalid arguments still raise, but other errors are logged and
+                retried. If true, raise instead of entering the block during an outage.
+            withdraw_on_stop: If false, stay listed until the block exits, even if the server is stopping. If true, log
+                the warning ``service will not be withdrawn`` where replikv cannot see the server stop.
 
         Raises:
             ConfigurationError: The name is invalid, or the address is not a str.
             EncodingError: The metadata is not plain data, or is too large.
-            UnavailableError, OutcomeUnknownError: The service could not be registered when the block was entered.
+            QuotaExceededError: The cluster has no room for the endpoint or its lease.
+            UnavailableError, OutcomeUnknownError: ``wait`` is true, and the cluster did not respond in time.
         """
         return self._block(
             lambda: self._wrapped.register(
@@ -119,9 +124,9 @@ class ServiceRegistry(RecipeWrapper[recipes.ServiceRegistry]):
                 address sooner. An automatic quorum recovery revokes every lease, and so ends such a drain early.
 
         Raises:
-            ConfigurationError: An argument is invalid, or nothing would list the endpoint again, because an etcd client
-                wrote it or it has no lease that a process renews. A key that you have put with a lease of your own
-                cannot be told from a registration, so it is deleted, and :meth:`resume` does not restore it.
+            ConfigurationError: An argument is invalid, or the endpoint does not come from :meth:`register`, so nothing
+                would list it again. While a member runs 0.7.0, a key that you have put with a lease of your own cannot
+                be told from a registration, so it is deleted, and :meth:`resume` does not restore it.
         """
         return await self._call(self._wrapped.drain, service, address, ttl_s)
 
@@ -168,14 +173,15 @@ class ServiceRegistry(RecipeWrapper[recipes.ServiceRegistry]):
         service: str,
         *,
         retry_after_s: float = 5.0,
-        failures: type[Exception] | tuple[type[Exception], ...] | Callable[[Exception], object] = Exception,
+        failures: type[Exception] | tuple[type[Exception], ...] | Callable[[Exception], object] | None = None,
         where: Callable[[Endpoint], object] | None = None,
-        random_start: bool = False,
+        random_start: bool = True,
     ) -> Balancer:
         """Return a :class:`Balancer` that picks a service's endpoints round-robin, avoiding recent failures.
 
-        Without ``random_start``, every balancer begins with the lowest address. Short-lived clients then all call the
-        same server, and so does a program that creates a balancer for each call.
+        Every exception counts as a failure of the endpoint, unless it blames the request or was raised ``from`` one
+        that does. That is an HTTP status below 500 from httpx, httpx2, requests, aiohttp or urllib, or a gRPC status
+        that corresponds to one, such as ``NOT_FOUND``.
 
         If a function passed as ``failures`` or ``where`` raises an exception, that exception propagates to the caller.
         These functions run in the peer's thread, so they must be fast and must not call the cluster.
@@ -184,13 +190,18 @@ class ServiceRegistry(RecipeWrapper[recipes.ServiceRegistry]):
             service: The name of the service.
             retry_after_s: How many seconds to avoid an endpoint after a failure. The default is half of the time that a
                 dead process stays listed with the registry's default ``ttl_s``.
-            failures: The exceptions that count against an endpoint in :meth:`Balancer.endpoint`: classes, as in an
-                ``except`` clause, or a function that returns whether an exception counts. An exception group counts if
-                any of its members does. In urllib and requests, the error for a status such as 404 is an OSError too.
+            failures: Count these exceptions instead in :meth:`Balancer.endpoint`: classes, as in an ``except`` clause,
+                or a function that returns whether an exception counts. An exception group counts if any of its members
+                does.
             where: Pick only the endpoints for which this function is true. It is called during each pick, and must
                 depend only on the endpoint. The metadata of an etcd client's endpoint may be a str.
-            random_start: Begin the rotation at a random endpoint. Each forked worker chooses its own.
+            random_start: Begin the rotation at a random endpoint, which each forked worker chooses for itself. If
+                false, begin at the lowest address.
+
+        Raises:
+            ConfigurationError: An argument is invalid, or a subclass overrides :meth:`resolve`. Use ``where`` instead.
         """
+        check_resolve(self, ServiceRegistry)
         return Balancer(
             self._caller,
             self._for_read().balancer(
@@ -222,8 +233,8 @@ class Registration(RecipeWrapper[recipes.Registration]):
     async def update(self, metadata: Mapping[str, Any]) -> None:
         """Replace the endpoint's metadata. Watchers are notified of the change.
 
-        If the endpoint is drained, withdrawn, or still waiting to be listed after ``wait=False``, this does not list
-        it. The metadata is kept for the next time that it is listed.
+        If the endpoint is drained, withdrawn, or still waiting to be listed for the first time, this does not list it.
+        The metadata is kept for the next time that it is listed.
 
         If the call is cancelled or raises OutcomeUnknownError, the metadata may still have been replaced.
 
@@ -280,8 +291,10 @@ class Balancer(RecipeWrapper[recipes.Balancer]):
     def endpoint(self) -> AbstractAsyncContextManager[Endpoint]:
         """Return a context manager that yields the next endpoint, waiting until one is available.
 
-        An exception raised in the body counts as a failure of the endpoint, unless the balancer's ``failures`` excludes
-        it. For a timeout to count, set it inside the block::
+        The wait has no limit, and is logged as ``waiting for an endpoint`` after a second.
+
+        An exception raised in the body counts as a failure of the endpoint, unless it blames the request (see
+        :meth:`ServiceRegistry.balancer`). For a timeout to count, set it inside the block::
 
             async with payments.endpoint() as endpoint:
                 async with asyncio.timeout(1.0):

@@ -122,7 +122,7 @@ class RecipeUser(Actor):
 
     async def _register(self, process: Process) -> None:
         registry, began = ServiceRegistry(process.cluster.store, ttl_s=self._ttl_s), self.world.now
-        async with registry.register("service", self.name):
+        async with registry.register("service", self.name, wait=True):
             found = [endpoint.address for endpoint in registry.resolve("service")]
             if self.name not in found and self.world.now < began + self._ttl_s / 2:
                 violated("services", f"{self.name} registered, but resolving the service returned only {found}")
