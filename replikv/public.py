@@ -48,6 +48,7 @@ from replikv.store.leases import KEEP, Lease, LeaseStatus
 from replikv.store.store import Store
 from replikv.store.transact import Transaction
 from replikv.store.txn import Compare, Delete, DeleteRange, Get, GetRange, Operation, Put, Txn, TxnResult
+from replikv.store.typed.transactions import TypedTransaction
 from replikv.store.typed.typed import TypedChange, TypedEntry, TypedStore
 from replikv.store.watches.subscriptions import Subscription
 from replikv.store.watches.watch import Watch
@@ -123,6 +124,7 @@ __all__ = [
     "TypedChange",
     "TypedEntry",
     "TypedStore",
+    "TypedTransaction",
     "UnavailableError",
     "UpgradeRequiredError",
     "ValueTooLargeError",

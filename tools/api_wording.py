@@ -61,8 +61,8 @@ _PEER_THREAD: Final = (
 _BRIDGED_PASSAGES: Final = {
     "Store.transact": {
         "The function must be synchronous.": (
-            "The function must be synchronous. It runs in the peer's thread, so it must be fast and must not call the"
-            " cluster."
+            "The function must be synchronous. It runs in the peer's thread, so it must be fast, and a call that would"
+            " wait for the cluster raises WrongThreadError."
         ),
     },
     "Cluster.query": {

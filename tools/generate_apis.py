@@ -327,6 +327,8 @@ class Writer:
             if self.api.is_blocking and self.module == "store" and member in DICT_METHODS:
                 continue
             lines.append(self.member(name, member, inspect.getattr_static(source, member)))
+        if name == "TypedStore":  # so that ``tx.typed`` accepts the typed maps of every API
+            lines.append("def _typed_store(self) -> replikv.TypedStore[T]:\n    return self._wrapped")
         if hasattr(source, "__aenter__") and name not in BASES:
             value = self.value_of_block(inspect.unwrap(source.__aenter__))
             manager = "ThreadBlock" if self.api.is_blocking else self.api.manager_type

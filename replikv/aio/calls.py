@@ -28,6 +28,7 @@ from replikv.process.logs import get_logger
 from replikv.process.sigpipe import without_sigpipe
 from replikv.process.unentered import MustEnter
 from replikv.settings import Settings
+from replikv.store.attempts import check_outside_transaction
 from replikv.store.watches.subscriptions import Relay, WhenNeeded, as_failure, log_exit, name_of
 
 __all__ = ["AsyncioBlock", "Caller", "Cancellation", "Mailbox"]
@@ -223,6 +224,7 @@ class Caller(BaseCaller):
         mailbox = self._mailboxes.get(running_loop())
         if mailbox is not None and mailbox.peer_loop is self.peer_loop:
             return mailbox
+        check_outside_transaction()
         if self.twin is not None and (self.twin.has_users or not self.has_users):
             with self._opening:
                 return self._add_mailbox(check_asyncio(), keeps_idle=True)

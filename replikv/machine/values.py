@@ -408,7 +408,7 @@ _REMEDIES: Final[tuple[tuple[Callable[[type], bool], str], ...]] = (
     # Dataclasses, and attrs, msgspec and pydantic classes.
     (
         _has_any_attribute("__dataclass_fields__", "__attrs_attrs__", "__struct_fields__", "model_fields"),
-        "use store.typed(prefix, class) to store instances of this class",
+        "use store.typed(prefix, class) to store instances of this class, with tx.typed() in a transaction",
     ),
     (lambda kind: issubclass(kind, enum.Enum), "store its .value"),
     (lambda kind: kind is bytearray or kind is memoryview, "convert it with bytes()"),

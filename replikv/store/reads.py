@@ -1,4 +1,7 @@
-"""Synchronous reads of the map. They are served from this process's replica, without I/O, and work in any thread."""
+"""Synchronous reads of the map. They are served from this process's replica, without I/O, and work in any thread.
+
+Every read must tell a transaction whose function is making it, even a read from the cache (see ``attempts.py``).
+"""
 
 import functools
 from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
@@ -15,6 +18,7 @@ from replikv.peer.leases.blocks import PEER_CHOSEN_IDS
 from replikv.peer.replicator import Replicator
 from replikv.process.forks import ProcessLocal
 from replikv.store.arguments import RAISE, check_count, check_key, range_of
+from replikv.store.attempts import running, track_key, track_scan
 from replikv.store.entry import Entry, entry_of
 from replikv.store.link import Link
 from replikv.store.scans import Scan, count_all, count_slowly
@@ -48,7 +52,7 @@ class LocalReads(ProcessLocal):
         # dict lookup. ``_read`` handles every case, including this one.
         if type(key) is str:
             cell = self._link.value_cache.get(self._prefix + key)
-            if cell:
+            if cell and not running:
                 value, copy = cell
                 return value if copy is None else copy(value)
         return self._read(key, RAISE)
@@ -76,6 +80,8 @@ class LocalReads(ProcessLocal):
         """Return the number of keys in the local replica. Takes O(1) time, or O(log n) in a scope."""
         if self._prefix:
             return self.count()
+        if running:
+            track_scan(self._replicator, _parts_under(""))
         return read_consistent((self._link.run or self._link.resolve()).replicator, count_all, count_slowly)
 
     def count(
@@ -94,6 +100,8 @@ class LocalReads(ProcessLocal):
         if not (self._prefix or prefix) and start is None and stop is None:
             return len(self)
         parts = self._parts(prefix, start, stop)
+        if running:
+            track_scan(self._replicator, parts)
         return read_consistent(
             self._replicator,
             lambda keyspace: sum(map(keyspace.count, parts)),
@@ -232,7 +240,7 @@ class LocalReads(ProcessLocal):
         return keyspace.revision
 
     @property
-    def local(self) -> LocalMap:
+    def local(self) -> LocalMap[Any]:
         """The local replica as a read-only :class:`collections.abc.Mapping`, for code that expects one.
 
         Unlike the store's own ``get``, this mapping's ``get`` is a synchronous local read.
@@ -290,6 +298,8 @@ class LocalReads(ProcessLocal):
         budget = None
         if cell is not None and isinstance(key, str):
             if cell:
+                if running:
+                    track_key(self._replicator, name)
                 value, copy = cell
                 return value if copy is None else copy(value)
             replica = (link.run or link.resolve()).replicator.replica
@@ -312,6 +322,8 @@ class LocalReads(ProcessLocal):
             replicator.check_open()
             if not isinstance(key, str):
                 return None
+            if running:
+                track_key(replicator, self._prefix + key)
             keyspace = replicator.replica.keyspace
             sequence = keyspace.sequence
             if sequence & 1:
@@ -329,6 +341,8 @@ class LocalReads(ProcessLocal):
             check_count("limit", limit, 0)
         if revision is not None:
             check_count("revision", revision, 0)
+        if running:
+            track_scan(self._replicator, parts, reverse, limit, revision)
         return Scan(self._replicator, parts, reverse, limit, revision)
 
     def _parts(self, prefix: str, start: str | None, stop: str | None) -> list[KeyRange]:
@@ -342,7 +356,7 @@ def _parts_under(prefix: str) -> list[KeyRange]:
     return visible_parts(KeyRange(prefix=prefix))
 
 
-class LocalMap(Mapping[str, Any]):
+class LocalMap[T](Mapping[str, T]):
     """The local replica as a read-only mapping. To make changes, use the store's methods.
 
     Separate reads may see different revisions, unless both run in the peer's event loop without yielding to it in
@@ -354,8 +368,9 @@ class LocalMap(Mapping[str, Any]):
     def __init__(self, reads: LocalReads) -> None:
         self._reads = reads
 
-    def __getitem__(self, key: str) -> Any:
-        return self._reads[key]
+    def __getitem__(self, key: str) -> T:
+        value: T = self._reads[key]
+        return value
 
     def __contains__(self, key: object) -> bool:
         return key in self._reads
@@ -373,11 +388,11 @@ class LocalMap(Mapping[str, Any]):
         """Return a view of the keys in sorted order."""
         return Keys.live(self._reads.keys)
 
-    def items(self) -> ItemsView[str, Any]:
+    def items(self) -> ItemsView[str, T]:
         """Return a view of the ``(key, value)`` pairs in key order. Each iteration sees a single revision."""
         return Items.live(self._reads.items)
 
-    def values(self) -> ValuesView[Any]:
+    def values(self) -> ValuesView[T]:
         """Return a view of the values in key order. Each iteration sees a single revision."""
         return Values.live(self._reads.values)
 

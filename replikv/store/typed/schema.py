@@ -86,6 +86,7 @@ class Schema[T]:
         _check_upgrades(version, upgrade)
         self.record_class = record_class
         self.version = version
+        self.ignore_unknown = ignore_unknown
         self._upgrade = dict(upgrade)
         self._value_bytes_max = value_bytes_max
         self._codec, self._has_any = _codec_of(record_class, ignore_unknown, value_bytes_max)

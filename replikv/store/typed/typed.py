@@ -9,17 +9,18 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, overload
 
 from replikv.errors import ConfigurationError, SchemaError
-from replikv.machine.record import Record, value_of
+from replikv.machine.record import Record, mod_revision_of, value_of
 from replikv.machine.values import decode_value
 from replikv.process.callers import repeatable
-from replikv.store.arguments import RAISE, check_mapping
+from replikv.store.arguments import RAISE, check_count, check_mapping
 from replikv.store.change import Change, Kind
 from replikv.store.entry import ABSENT, Entry, entry_of
 from replikv.store.equality import same_values
 from replikv.store.leases import KEEP, HeldLease
-from replikv.store.reads import LocalReads
+from replikv.store.reads import LocalMap, LocalReads
 from replikv.store.scans import Scan
 from replikv.store.typed.schema import Schema
+from replikv.store.typed.unknown_fields import with_unknown_fields
 from replikv.store.views import Items, Rows, Values
 from replikv.store.watches.hub import WatchHub
 from replikv.store.watches.selection import select
@@ -29,7 +30,7 @@ from replikv.store.watches.watch import Watch, WatchOptions
 if TYPE_CHECKING:
     from replikv.store.store import Store
 
-__all__ = ["TypedChange", "TypedEntry", "TypedStore", "TypedWatch"]
+__all__ = ["TypedChange", "TypedEntry", "TypedStore", "TypedWatch", "typed_rows", "with_value"]
 
 
 _MISSING = sentinel("_MISSING")
@@ -74,12 +75,18 @@ class TypedStore[T](LocalReads):
     A value is also invalid if it lacks a required field, has an unknown field, or fails the class's own validators.
 
     Type checkers know the value type. Each write stores the whole object, so split large objects over several keys if
-    their fields change independently.
+    their fields change independently. To use the map in :meth:`Store.transact`, call :meth:`Transaction.typed`.
 
     :meth:`items`, :meth:`values`, :meth:`entries`, :meth:`watch` and :meth:`subscribe` accept an ``on_error`` callback.
     Each invalid value is then skipped, and its SchemaError is passed to the callback. Except in :meth:`subscribe`, the
     callback must be a regular function, and an exception that it raises propagates to the reader. :meth:`keys` and
     ``in`` do not validate values.
+
+    With ``ignore_unknown=True``, :meth:`compare_and_set`, :meth:`replace` and transactions keep the fields that the
+    class does not define, at any depth, if the stored record is valid and has this map's schema version. In a list or
+    set, an item keeps its fields if it is unchanged, if it is the only item that was edited in place, or if a field
+    such as an ID still identifies every item. Items that were added in one place while others were removed in another
+    are new. Any other change raises SchemaError, because the fields could end up in the wrong item.
 
     Every read builds a new object, which is slower than reading the plain dict. On a hot path, keep the object, and
     replace it when :meth:`subscribe` reports a change.
@@ -146,6 +153,10 @@ class TypedStore[T](LocalReads):
         """Return a typed view of the same class, restricted to the keys under an additional prefix."""
         return TypedStore(self._store.scoped(prefix), self._schema)
 
+    def _typed_store(self) -> TypedStore[T]:
+        """Implement :class:`TypedMap`."""
+        return self
+
     # -- the local replica ---------------------------------------------------------------------------------------------
 
     def __getitem__(self, key: str) -> T:
@@ -154,6 +165,11 @@ class TypedStore[T](LocalReads):
         Raises KeyError if the key is missing, and SchemaError if its value does not match the schema.
         """
         return self._schema.decode(key, self._store[key])
+
+    @property
+    def local(self) -> LocalMap[T]:
+        """The local replica as a read-only :class:`collections.abc.Mapping`, whose ``get`` is a synchronous read."""
+        return LocalMap(self)
 
     def entry(self, key: str) -> TypedEntry[T]:
         """Return a key's value and revision metadata.
@@ -179,7 +195,7 @@ class TypedStore[T](LocalReads):
         Without ``on_error``, the first such value raises SchemaError and ends the iteration.
         """
         scan = self._scan(prefix, start, stop, reverse, limit, revision)
-        return Items(self._rows(scan, lambda key, record: (key, self._decode(key, record)), on_error))
+        return Items(typed_rows(scan, self._prefix, lambda key, record: (key, self._decode(key, record)), on_error))
 
     def values(
         self,
@@ -194,7 +210,7 @@ class TypedStore[T](LocalReads):
     ) -> Values[T]:
         """Return a view of the values in key order. Takes the same arguments as :meth:`items`."""
         scan = self._scan(prefix, start, stop, reverse, limit, revision)
-        return Values(self._rows(scan, self._decode, on_error))
+        return Values(typed_rows(scan, self._prefix, self._decode, on_error))
 
     def entries(
         self,
@@ -209,29 +225,25 @@ class TypedStore[T](LocalReads):
     ) -> Values[TypedEntry[T]]:
         """Return a view of each key's :meth:`entry`, in key order. Takes the same arguments as :meth:`items`."""
         scan = self._scan(prefix, start, stop, reverse, limit, revision)
-        return Values(self._rows(scan, lambda key, record: self._typed_entry(entry_of(key, record)), on_error))
-
-    def _rows[Typed](
-        self, scan: Scan, decode: Callable[[str, Record], Typed], on_error: Callable[[SchemaError], object] | None
-    ) -> Rows[Typed]:
-        """Return the contents of a view that decodes each record, and passes invalid ones to ``on_error``."""
-        _check_on_error(on_error)
-        decoded = partial(_decoded, len(self._prefix), decode)
-        quietly = None if on_error is None else partial(decoded, lambda _: None)
-        return Rows(scan, self._prefix, partial(decoded, on_error), quietly)
+        return Values(
+            typed_rows(scan, self._prefix, lambda key, record: self._typed_entry(entry_of(key, record)), on_error)
+        )
 
     def _decode(self, key: str, record: Record) -> T:
         return self._schema.decode(key, decode_value(value_of(record)))
 
     def _typed_entry(self, entry: Entry) -> TypedEntry[T]:
-        return _with_value(entry, self._schema.decode(entry.key, entry.value))
+        return with_value(entry, self._schema.decode(entry.key, entry.value))
 
     # -- writes --------------------------------------------------------------------------------------------------------
 
     async def put(
         self, key: str, value: T, *, lease: HeldLease | int | KEEP | None = None, ttl_s: float | None = None
     ) -> int:
-        """Set a key to an instance of the class, and return the revision of the change. See :meth:`Store.put`."""
+        """Set a key to an instance of the class, and return the revision of the change. See :meth:`Store.put`.
+
+        This replaces the whole record, including any fields that ``ignore_unknown`` hides.
+        """
         return await self._call(self._store.put, key, self._schema.encode(key, value), lease=lease, ttl_s=ttl_s)
 
     async def delete(self, key: str) -> bool:
@@ -291,12 +303,15 @@ class TypedStore[T](LocalReads):
         if old is None:
             return await self._call(self._store.compare_and_set, key, ABSENT, new, lease=lease, ttl_s=ttl_s)
         tried = self._as_stored(key, old)
-        while not await self._call(self._store.compare_and_set, key, tried, new, lease=lease, ttl_s=ttl_s):
+        while True:
+            # The comparison covers the unknown fields too, so it fails if they have changed.
+            merged = new if new is ABSENT or tried is old else with_unknown_fields(self._schema, key, tried, new)
+            if await self._call(self._store.compare_and_set, key, tried, merged, lease=lease, ttl_s=ttl_s):
+                return True
             # This replica has now caught up, and may have received another stored form of the expected value.
             if (stored := self._as_stored(key, old)) is old or same_values(stored, tried):
                 return False
             tried = stored
-        return True
 
     async def replace(
         self,
@@ -311,9 +326,16 @@ class TypedStore[T](LocalReads):
 
         See :meth:`Store.replace`.
         """
-        return await self._call(
-            self._store.replace, key, self._schema.encode(key, value), revision=revision, lease=lease, ttl_s=ttl_s
-        )
+        new = self._schema.encode(key, value)
+        if self._schema.ignore_unknown:
+            # The revision may come from another process. Its unknown fields can only be kept once they are here.
+            if self.revision < check_count("revision", revision, 0):
+                await self._call(self._store.barrier)
+                if self.revision < revision:
+                    return False
+            if (record := self._record(key)) is not None and mod_revision_of(record) == revision:
+                new = with_unknown_fields(self._schema, key, decode_value(value_of(record)), new)
+        return await self._call(self._store.replace, key, new, revision=revision, lease=lease, ttl_s=ttl_s)
 
     async def update(
         self, mapping: Mapping[str, T] | Iterable[tuple[str, T]], *, lease: HeldLease | int | KEEP | None = None
@@ -452,10 +474,8 @@ class TypedStore[T](LocalReads):
             previous = None if change.previous is None else decode(change.key, change.previous)
         except SchemaError:
             previous = None
-        new = None if change.entry is None or value is None else _with_value(change.entry, value)
-        old = (
-            None if change.previous_entry is None or previous is None else _with_value(change.previous_entry, previous)
-        )
+        new = None if change.entry is None or value is None else with_value(change.entry, value)
+        old = None if change.previous_entry is None or previous is None else with_value(change.previous_entry, previous)
         return TypedChange(
             change.key, value, previous, change.revision, change.kind, change.created, change.last, new, old
         )
@@ -492,11 +512,24 @@ class TypedWatch[T](Watch[TypedChange[T]]):
                 self._on_error(exc)
 
 
+def typed_rows[Typed](
+    stored: Scan | dict[str, bytes],
+    scope: str,
+    decode: Callable[[str, bytes], Typed],
+    on_error: Callable[[SchemaError], object] | None,
+) -> Rows[Typed]:
+    """Return the contents of a view that decodes each record or value, and passes invalid ones to ``on_error``."""
+    _check_on_error(on_error)
+    decoded = partial(_decoded, len(scope), decode)
+    quietly = None if on_error is None else partial(decoded, lambda _: None)
+    return Rows(stored, scope, partial(decoded, on_error), quietly)
+
+
 def _decoded[Typed](
     scope_length: int,
-    decode: Callable[[str, Record], Typed],
+    decode: Callable[[str, bytes], Typed],
     on_error: Callable[[SchemaError], object] | None,
-    rows: Iterable[tuple[str, Record]],
+    rows: Iterable[tuple[str, bytes]],
 ) -> Generator[Typed]:
     """Decode each item. Pass each SchemaError to ``on_error``, or raise the first one if there is no callback."""
     for key, record in rows:
@@ -518,6 +551,6 @@ def _check_on_error(on_error: object) -> None:
         )
 
 
-def _with_value[T](entry: Entry, value: T) -> TypedEntry[T]:
+def with_value[T](entry: Entry, value: T) -> TypedEntry[T]:
     """Return a typed copy of the entry with the given value."""
     return TypedEntry(entry.key, value, entry.create_revision, entry.mod_revision, entry.version, entry.lease)
