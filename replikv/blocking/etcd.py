@@ -29,6 +29,10 @@ class EtcdGateway(GatewayBase):
     The ``with`` block is entered once clients can connect. When the block exits, or if the cluster shuts down first,
     client calls fail with UNAVAILABLE. An exception raised in the body propagates unchanged.
 
+    With ``from_env()`` or ``workers=True``, every worker on a host can enter a gateway with the same address. One of
+    them serves it, and another takes over when that worker leaves its block, shuts down its cluster or is killed. If a
+    waiting worker has different options from the one that serves, it logs a warning, and ``doctor()`` reports it.
+
     If the gateway has ``users``, each call requires the following permissions:
 
     - A range, a watch or a comparison requires read access to all the keys in its range.
@@ -78,9 +82,9 @@ class EtcdGateway(GatewayBase):
 
     Args:
         cluster: The cluster to serve. It must be running when the gateway starts.
-        listen: The ``"host:port"`` address to bind to. Port 0 selects a free port, which you can read from
-            :attr:`address`. Any address other than loopback requires ``users``, client certificates or ``no_auth``,
-            even with ``read_only``.
+        listen: The ``"host:port"`` address to bind to. Port 0 selects a free port in each worker, which you can read
+            from :attr:`address`. Any address other than loopback requires ``users``, client certificates or
+            ``no_auth``, even with ``read_only``.
         tls: A :class:`~replikv.TlsFiles`, which the gateway reloads as a peer does, and whose problems ``doctor()``
             reports. Clients need a certificate if it has a ``ca``. Alternatively, a server-side SSL context, which is
             neither reloaded nor checked. It requires client certificates if ``verify_mode`` is ``ssl.CERT_REQUIRED``.
@@ -105,7 +109,8 @@ class EtcdGateway(GatewayBase):
     Raises:
         ConfigurationError: An argument is invalid, or other hosts could connect without credentials. For a host name in
             ``listen``, and for TLS files that cannot be loaded, it is raised when the gateway starts.
-        AddressError: The address cannot be bound. Raised when the gateway starts.
+        AddressError: The address cannot be bound, for example because another program, another cluster or another
+            gateway in this process has it. Raised when the gateway starts.
     """
 
     __slots__ = ()
@@ -140,5 +145,10 @@ class EtcdGateway(GatewayBase):
 
     @property
     def address(self) -> str:
-        """The address the gateway is listening on, for ``etcdctl --endpoints``. Empty until the gateway has started."""
+        """The address for ``etcdctl --endpoints``, whichever worker serves it. Empty until the gateway has started."""
         return self._for_read().address
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether this process is the one that listens on :attr:`address`."""
+        return self._for_read().is_serving

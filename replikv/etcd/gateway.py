@@ -1,6 +1,7 @@
 """The etcd gateway: a server for etcd clients that runs alongside a peer."""
 
 import contextlib
+import errno
 import ipaddress
 import math
 import socket
@@ -16,10 +17,12 @@ import trio
 from replikv import (
     AddressError,
     Cluster,
+    ClusterClosedError,
     ConfigurationError,
     ReplikvError,
     TlsFiles,
 )
+from replikv.cluster.lowlevel import lifecycle_of
 from replikv.etcd.backend import Backend
 from replikv.etcd.cluster import HEALTH, AuthService, ClusterService, MaintenanceService
 from replikv.etcd.concurrency import ElectionService, LockService
@@ -28,6 +31,7 @@ from replikv.etcd.json_api import JsonApi
 from replikv.etcd.kv import KVService
 from replikv.etcd.leases import LeaseService
 from replikv.etcd.limits import Limits
+from replikv.etcd.listening import Listening
 from replikv.etcd.time_slices import TimeSlice
 from replikv.etcd.tls import GatewayCredentials, follow_files
 from replikv.etcd.urls import publish_url
@@ -38,7 +42,7 @@ from replikv.process.logs import get_logger
 from replikv.process.threads import run_in_thread
 from replikv.transport.addresses import is_ip_address
 from replikv.transport.binding import is_exposed
-from replikv.transport.tls_files import has_ca
+from replikv.transport.tls_files import has_ca, paths_of
 
 __all__ = ["EtcdGateway", "limits_of", "services_of"]
 
@@ -66,6 +70,10 @@ class EtcdGateway:
 
     The ``async with`` block is entered once clients can connect. When the block exits, or if the cluster shuts down
     first, client calls fail with UNAVAILABLE. An exception raised in the body propagates unchanged.
+
+    With ``from_env()`` or ``workers=True``, every worker on a host can enter a gateway with the same address. One of
+    them serves it, and another takes over when that worker leaves its block, shuts down its cluster or is killed. If a
+    waiting worker has different options from the one that serves, it logs a warning, and ``doctor()`` reports it.
 
     If the gateway has ``users``, each call requires the following permissions:
 
@@ -116,9 +124,9 @@ class EtcdGateway:
 
     Args:
         cluster: The cluster to serve. It must be running when the gateway starts.
-        listen: The ``"host:port"`` address to bind to. Port 0 selects a free port, which you can read from
-            :attr:`address`. Any address other than loopback requires ``users``, client certificates or ``no_auth``,
-            even with ``read_only``.
+        listen: The ``"host:port"`` address to bind to. Port 0 selects a free port in each worker, which you can read
+            from :attr:`address`. Any address other than loopback requires ``users``, client certificates or
+            ``no_auth``, even with ``read_only``.
         tls: A :class:`~replikv.TlsFiles`, which the gateway reloads as a peer does, and whose problems ``doctor()``
             reports. Clients need a certificate if it has a ``ca``. Alternatively, a server-side SSL context, which is
             neither reloaded nor checked. It requires client certificates if ``verify_mode`` is ``ssl.CERT_REQUIRED``.
@@ -143,7 +151,8 @@ class EtcdGateway:
     Raises:
         ConfigurationError: An argument is invalid, or other hosts could connect without credentials. For a host name
             in ``listen``, and for TLS files that cannot be loaded, it is raised when the gateway starts.
-        AddressError: The address cannot be bound. Raised when the gateway starts.
+        AddressError: The address cannot be bound, for example because another program, another cluster or another
+            gateway in this process has it. Raised when the gateway starts.
     """
 
     def __init__(
@@ -195,7 +204,7 @@ class EtcdGateway:
         self._prefix = prefix
         self._read_only = read_only
         self._json = tuple(json)
-        self._address = ""
+        self._listener: Listening | None = None
         self._context_manager: AbstractAsyncContextManager[None] | None = None
         self._credentials = GatewayCredentials(tls) if isinstance(tls, TlsFiles) else None
         if is_ip_address(self._host):
@@ -203,13 +212,18 @@ class EtcdGateway:
 
     @property
     def address(self) -> str:
-        """The address the gateway is listening on, for ``etcdctl --endpoints``. Empty until the gateway has started."""
-        return self._address
+        """The address for ``etcdctl --endpoints``, whichever worker serves it. Empty until the gateway has started."""
+        return "" if self._listener is None else _join(*self._listener.address)
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether this process is the one that listens on :attr:`address`."""
+        return self._listener is not None and bool(self._listener.listeners)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve clients until cancelled. Start this in your own nursery with ``await nursery.start(gateway.run)``."""
-        async with self._listening() as listeners:
-            await self._serve(listeners, task_status=task_status)
+        async with self._listening() as listening:
+            await self._serve(listening, task_status=task_status)
 
     async def __aenter__(self) -> Self:
         if self._context_manager is not None:
@@ -227,8 +241,8 @@ class EtcdGateway:
     @contextlib.asynccontextmanager
     async def _serving(self) -> AsyncGenerator[None]:
         error: BaseException | None = None
-        async with self._listening() as listeners, trio.open_nursery() as nursery:
-            await nursery.start(self._serve, listeners)
+        async with self._listening() as listening, trio.open_nursery() as nursery:
+            await nursery.start(self._serve, listening)
             try:
                 yield
             except trio.Cancelled:
@@ -239,57 +253,79 @@ class EtcdGateway:
         if error is not None:
             raise error
 
-    async def _serve(
-        self, listeners: list[trio.SocketListener], *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
-    ) -> None:
-        async with trio.open_nursery() as nursery:
+    async def _serve(self, listening: Listening, *, task_status: trio.TaskStatus[None]) -> None:
+        async with lifecycle_of(self._cluster).borrow() as cluster_stopped, trio.open_nursery() as nursery:
             users = Users(self._users, self._cluster.status().cluster_id, self._token_ttl_s)
             backend = Backend(
                 self._cluster, nursery, prefix=self._prefix, read_only=self._read_only, json=self._json, users=users
             )
-            services = services_of(backend)
-            json_api = JsonApi(backend, services, self._allowed_hosts())
             if self._credentials is not None:
                 await nursery.start(follow_files, self._cluster, self._credentials)
-            await nursery.start(publish_url, backend, self._url())
-            await nursery.start(
-                partial(
-                    serve_grpc,
-                    services,
-                    listeners,
-                    tls=self._contexts(),
-                    limits=limits_of(backend),
-                    fallback=json_api.serve,
-                )
-            )
-            if self._json and not self._read_only:
-                nursery.start_soon(_delete_stale_texts, backend)
+            if listening.listeners:
+                await self._accept_clients(backend, listening)
+            else:
+                get_logger("etcd", node=backend.peer.node_id).info("etcd gateway on standby", address=self.address)
+                nursery.start_soon(self._take_over, backend, listening)
             task_status.started()
+            if listening.is_shared:  # a block that outlasts its cluster must not keep the port from the other workers
+                await cluster_stopped.wait()
+                nursery.cancel_scope.cancel()
+        listening.close()
+        await trio.sleep_forever()
+
+    async def _take_over(self, backend: Backend, listening: Listening) -> None:
+        await listening.take_over()
+        with contextlib.suppress(ClusterClosedError):  # _serve is about to release the address
+            await self._accept_clients(backend, listening)
+
+    async def _accept_clients(self, backend: Backend, listening: Listening) -> None:
+        """Start serving in the backend's nursery."""
+        services = services_of(backend)
+        json_api = JsonApi(backend, services, self._allowed_hosts())
+        await backend.nursery.start(publish_url, backend, self._url())
+        await backend.nursery.start(
+            partial(
+                serve_grpc,
+                services,
+                listening.listeners,
+                tls=self._contexts(),
+                limits=limits_of(backend),
+                fallback=json_api.serve,
+            )
+        )
+        if self._json and not self._read_only:
+            backend.nursery.start_soon(_delete_stale_texts, backend)
+        log, access = get_logger("etcd", node=backend.peer.node_id), self._access(listening.hosts)
+        log.info("etcd gateway started", address=self.address, access=access, encrypted=self._tls is not None)
 
     @contextlib.asynccontextmanager
-    async def _listening(self) -> AsyncGenerator[list[trio.SocketListener]]:
-        """Bind the address. Release it on exit, even if the server never got to take over the listeners."""
+    async def _listening(self) -> AsyncGenerator[Listening]:
+        """Bind the address, unless another worker has. Release it on exit, even if the server never got to start."""
         if self._credentials is not None:
             await run_in_thread(self._credentials.reload, abandon_on_cancel=True)
-        try:
-            found = await trio.socket.getaddrinfo(self._host, self._port, type=socket.SOCK_STREAM)
-            self._access([str(address[0]) for *_, address in found])
-            listeners = await trio.open_tcp_listeners(self._port, host=self._host)
-        except OSError as exc:
-            raise AddressError(
-                exc.errno, f"the etcd gateway cannot listen on {self._listen_at}: {exc.strerror or exc}"
-            ) from exc
-        try:
-            hosts = [str(listener.socket.getsockname()[0]) for listener in listeners]
-            port = listeners[0].socket.getsockname()[1]
-            access = self._access(hosts)  # the name was resolved again
-            self._address = _join(hosts[0], port)
-            log = get_logger("etcd", node=self._cluster.status().node_id)
-            log.info("etcd gateway started", address=self._address, access=access, encrypted=self._tls is not None)
-            yield listeners
-        finally:
-            for listener in listeners:
-                listener.socket.close()
+        async with contextlib.AsyncExitStack() as stack:
+            try:
+                found = await trio.socket.getaddrinfo(self._host, self._port, type=socket.SOCK_STREAM)
+                hosts = list(dict.fromkeys(_ip_address(address) for *_, address in found))
+                self._access(hosts)
+                listening = Listening(lifecycle_of(self._cluster), hosts, self._port)
+                await stack.enter_async_context(listening.opened(self._options(hosts)))
+            except OSError as exc:
+                advice = "; stop the program or gateway that has it, or choose a different port"
+                raise AddressError(
+                    exc.errno,
+                    f"the etcd gateway cannot listen on {self._listen_at}: {exc.strerror or exc}"
+                    f"{advice if exc.errno == errno.EADDRINUSE else ''}",
+                ) from exc
+            self._listener = listening
+            yield listening
+
+    def _options(self, hosts: Sequence[str]) -> str:
+        """Return a text that is equal for gateways that clients cannot tell apart. It contains the passwords."""
+        users = [(name, user.password, user.reads.prefixes, user.writes.prefixes) for name, user in self._users.items()]
+        tls = self._tls.verify_mode if isinstance(self._tls, ssl.SSLContext) else self._tls and paths_of(self._tls)
+        lists = [sorted(each) for each in (hosts, users, self._json, self._hosts)]
+        return ascii([*lists, tls, self._prefix, self._read_only, float(self._token_ttl_s)])
 
     def _access(self, hosts: Sequence[str]) -> str:
         """Return who can use a gateway at these IP addresses. Raise ConfigurationError if that is anyone, unasked."""
@@ -318,7 +354,7 @@ class EtcdGateway:
 
     def _url(self) -> str:
         """Return this gateway's client URL, which appears in the etcd member list of every gateway in the cluster."""
-        host, port = _split(self._address)
+        host, port = _split(self.address)
         if ipaddress.ip_address(host).is_unspecified:  # bound to all interfaces: use the address that peers dial
             host = self._member_host() or host
         return f"{'http' if self._tls is None else 'https'}://{_join(host, port)}"
@@ -370,6 +406,11 @@ def services_of(backend: Backend) -> dict[str, Mapping[str, Method]]:
         "v3lockpb.Lock": LockService(backend).methods(),
         "v3electionpb.Election": ElectionService(backend).methods(),
     }
+
+
+def _ip_address(address: tuple[Any, ...]) -> str:
+    """Return the host of a socket address, with the scope that a link-local IPv6 address needs."""
+    return f"{address[0]}%{address[3]}" if address[3:] and address[3] else str(address[0])
 
 
 def _split(address: str) -> tuple[str, int]:

@@ -13,6 +13,7 @@ clients or the cluster:
 import contextlib
 import math
 import ssl
+import weakref
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import Any, Final
 
@@ -32,6 +33,8 @@ try:
     import h2.settings
 except ImportError as exc:
     raise ImportError("replikv.etcd needs the package h2: pip install 'replikv[etcd]'") from exc
+from replikv.process.forks import register_at_fork
+from replikv.transport.connection import close_inherited
 
 __all__ = ["Http2Server", "Http2Stream"]
 
@@ -124,6 +127,13 @@ class Http2Server:
         self._http1 = http1
         self._tls = tls
         self._limits = limits or Limits()
+        self._sockets: weakref.WeakSet[trio.socket.SocketType] = weakref.WeakSet()
+        register_at_fork(self)
+
+    def _after_fork_in_child(self) -> None:
+        """Close a forked child's copies of the connections, or their clients would not notice when the server stops."""
+        for each in self._sockets:
+            close_inherited(each)
 
     async def serve(
         self,
@@ -140,6 +150,7 @@ class Http2Server:
         log = self._limits.log
         with self._limits.connected(_address(stream)) as client:
             if isinstance(stream, trio.SocketStream):
+                self._sockets.add(stream.socket)
                 stream = NoSigpipeStream(stream)
             try:
                 if self._tls is not None:

@@ -8,8 +8,9 @@ the other members outside the map and therefore consume neither a revision nor a
 import trio
 
 from replikv.etcd.backend import Backend, etcd_id
+from replikv.peer.peer import Peer
 
-__all__ = ["publish_url", "urls_of"]
+__all__ = ["announced_urls", "publish_url", "urls_of"]
 
 
 def urls_of(backend: Backend, node_id: str) -> list[str]:
@@ -19,6 +20,11 @@ def urls_of(backend: Backend, node_id: str) -> list[str]:
     """
     kind = _kind(backend)
     return sorted(word.removeprefix(kind) for word in backend.peer.announcements.of(node_id) if word.startswith(kind))
+
+
+def announced_urls(peer: Peer, node_id: str) -> list[str]:
+    """Return the URLs of a member's gateways of every kind."""
+    return [word.rpartition(" ")[2] for word in peer.announcements.of(node_id) if word.startswith("etcd ")]
 
 
 async def publish_url(backend: Backend, url: str, *, task_status: trio.TaskStatus[None]) -> None:

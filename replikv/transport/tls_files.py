@@ -21,6 +21,7 @@ __all__ = [
     "has_ca",
     "load_ca",
     "load_certificate",
+    "paths_of",
     "reloaded",
     "without_tls_variables",
 ]
@@ -117,6 +118,11 @@ def reloaded(
     if current is not None and (reason := objection(current, new)):
         raise WorseFilesError(f"the {CERTIFICATE} in {files._cert!r} {reason}")
     return new
+
+
+def paths_of(files: TlsFiles) -> list[str]:
+    """Return the paths of the certificate, the key and any CA file."""
+    return [str(path) for path in (files._cert, files._key, files._ca) if path is not None]
 
 
 def has_ca(files: TlsFiles) -> bool:
