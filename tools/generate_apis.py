@@ -51,7 +51,9 @@ MODULES: Final = {
 
 MODULE_OF: Final = {name: module for module, names in MODULES.items() for name in names}
 
-PLAIN_RECIPES: Final = {"DeadItem", "Endpoint", "Leader", "NoEndpointError", "Passage", "QueueStatistics", "Run"}
+PLAIN_RECIPES: Final = {
+    *("DeadItem", "Endpoint", "Leader", "NoEndpointError", "Passage", "QueueStatistics", "Run", "RunStopped"),
+}
 """Recipe classes that are plain data or exceptions, and are therefore shared by all APIs."""
 
 DOCSTRINGS: Final = {
@@ -363,7 +365,7 @@ class Writer:
             "HeldWrapper"
             if self.api.is_blocking and name in HELD
             else "RecipeWrapper"
-            if self.module.startswith("recipes.")
+            if self.module.startswith("recipes.") or name == "Contenders"
             else "Wrapper"
         )
         return f"{self.use(f'{package}.base', kind)}[{wrapped}]"

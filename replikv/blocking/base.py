@@ -15,6 +15,7 @@ from replikv.bridge.changes import Inbox, next_item
 from replikv.bridge.entries import BlockEntry, OpenBlocks
 from replikv.bridge.wrappers import BaseWrapper
 from replikv.errors import ConfigurationError, ReplikvError
+from replikv.process.stopping import stop_of_thread
 
 if TYPE_CHECKING:
     from replikv import etcd, recipes  # noqa: F401  # named in the quoted base classes below
@@ -52,7 +53,12 @@ class Wrapper[WrappedT](BaseWrapper[Caller, WrappedT]):
     def _wait[**P, T](
         self, timeout_s: float | None, function: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs
     ) -> T:
-        """Like ``_call``, but ignore the request timeout: keep waiting for a stalled peer until ``timeout_s``."""
+        """Like ``_call``, but ignore the request timeout: keep waiting for a stalled peer until ``timeout_s``.
+
+        In a job's thread, the wait also ends when the run is told to stop.
+        """
+        if (stop := stop_of_thread()) is not None:
+            function = stop.served(function)
         return cast("T", self._submit(timeout_s, function, args, kwargs, math.inf))
 
     def _submit(
@@ -86,7 +92,7 @@ class Wrapper[WrappedT](BaseWrapper[Caller, WrappedT]):
 
         If ``wrap`` is given, it converts the value that the context manager yields.
         """
-        return ThreadBlock(self._caller, timeout_s, manager, wrap)
+        return ThreadBlock(self._caller, timeout_s, manager, wrap, is_stoppable=True)
 
 
 def unwrap[WrappedT](obj: Any, kind: type[WrappedT]) -> WrappedT:
@@ -149,9 +155,8 @@ class RecipeWrapper[WrappedT](Wrapper[WrappedT]):
         kwargs: dict[str, Any],
         stall_timeout_s: float,
     ) -> Any:
-        return self._caller.call(
-            timeout_s, run_as, (BlockEntry("thread"), function, args, kwargs), stall_timeout_s=stall_timeout_s
-        )
+        entry = BlockEntry("thread", has_timeout=timeout_s is not None)
+        return self._caller.call(timeout_s, run_as, (entry, function, args, kwargs), stall_timeout_s=stall_timeout_s)
 
 
 class SharedBlock[WrappedT, T](Wrapper[WrappedT]):

@@ -29,6 +29,7 @@ from replikv.process.expiring import STEP_S
 from replikv.process.forked import forked_error
 from replikv.process.loop_thread import in_trio
 from replikv.process.servers import uwsgi
+from replikv.process.stopping import RunStopped, stop_of_thread, stoppable
 from replikv.process.threads import try_in_thread
 from replikv.process.unentered import MustEnter
 from replikv.settings import Settings
@@ -81,7 +82,7 @@ class Caller(BaseCaller):
     async def until_closed(self, function: Callable[[], Awaitable[None]]) -> None:
         """Run a function in the peer loop, and cancel it when the cluster closes."""
         # A function that is still starting can notice that the cluster has closed before it is cancelled.
-        with contextlib.suppress(ClusterClosedError), trio.CancelScope() as scope:
+        with contextlib.suppress(ClusterClosedError), stoppable(), trio.CancelScope() as scope:
             self._cancel_on_close.append(scope)
             await function()
 
@@ -154,17 +155,22 @@ class Caller(BaseCaller):
             stall = peer_loop.stall_detector.stall(timeout_s or 0.0)
             cause = f": {stall}" if stall else ""
             raise TimeoutError(f"timed out after {timeout_s:g} s{cause}; if this was a write, it may still take effect")
+        if isinstance(call.error, RunStopped) and (stop := stop_of_thread()) is not None:
+            raise stop.error_for_call(timeout_s)
         raise call.error
 
     def next(
         self, timeout_s: float | None, inbox: Inbox, next_items: Callable[[Any], Awaitable[list[Any]]], source: Any
     ) -> Any:
         """Return the next item from the inbox, refilling it from ``source`` if it is empty."""
+        stop = stop_of_thread()
         while True:
+            if stop is not None and stop.is_due:
+                raise stop.error_for_call(timeout_s)
             with contextlib.suppress(IndexError):  # another thread may take the last item
                 return inbox.items.popleft()
             with listening() if timeout_s is None else contextlib.nullcontext():
-                self.call(timeout_s, inbox.fill, (next_items, source))
+                self.call(timeout_s, inbox.fill if stop is None else stop.served(inbox.fill), (next_items, source))
 
     @overload
     def relay(self, callback: None) -> None: ...
@@ -250,6 +256,8 @@ class ThreadBlock[T](MustEnter, AbstractContextManager[T]):
 
     A thread cannot be cancelled, so at the point where trio would cancel the body, ``lost`` is set instead. The context
     manager's error is then raised on exit. The block may be exited from any thread.
+
+    With ``is_stoppable``, the context manager's waits in a job's thread end when the run is told to stop.
     """
 
     def __init__(
@@ -261,8 +269,10 @@ class ThreadBlock[T](MustEnter, AbstractContextManager[T]):
         *,
         lost: threading.Event | None = None,
         stall_timeout_s: float = math.inf,
+        is_stoppable: bool = False,
     ) -> None:
         self._stall_timeout_s = stall_timeout_s
+        self._is_stoppable = is_stoppable
         self._caller = caller
         self._timeout_s = timeout_s
         self._manager = manager
@@ -276,8 +286,9 @@ class ThreadBlock[T](MustEnter, AbstractContextManager[T]):
         caller = self._caller
         caller.check(self._timeout_s)
         lost = self._lost or LostEvent(lambda: block.remaining_s())  # noqa: PLW0108  # block is assigned below
-        self._entry = BlockEntry("thread")
-        block: Block = Block(caller.peer_loop, self._manager, lost.set)
+        self._entry = BlockEntry("thread", has_timeout=self._timeout_s is not None)
+        stop = stop_of_thread() if self._is_stoppable else None
+        block: Block = Block(caller.peer_loop, self._manager, lost.set, stop)
         self._block = block
         try:
             value = caller.call(self._timeout_s, block.enter, (self._entry,), stall_timeout_s=self._stall_timeout_s)

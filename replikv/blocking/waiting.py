@@ -9,6 +9,7 @@ from typing import Final
 
 from replikv.process.expiring import STEP_S, ExpiringEvent
 from replikv.process.logs import get_logger
+from replikv.process.stopping import stop_of_thread
 
 __all__ = ["ClusterLostEvent", "LostEvent", "exit_if_only_listeners_remain", "listening", "wait_step_s"]
 
@@ -78,13 +79,19 @@ class LostEvent(ExpiringEvent):
     """The type of ``lost`` events. Waiting for one without a timeout does not prevent the program from exiting."""
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Block until the event is set or ``timeout`` seconds have passed, and return whether it is set."""
+        """Block until the event is set or ``timeout`` seconds have passed, and return whether it is set.
+
+        In a job's thread, a wait without a timeout raises RunStopped when the run is told to stop.
+        """
         if timeout is not None:
             return super().wait(timeout)
+        stop = stop_of_thread()
         with listening():
             while not super().wait(STEP_S):
                 if self._should_stop_waiting():
                     return self.is_set()
+                if stop is not None and stop.is_due and not self.is_set():  # this event may be ``run.lost`` itself
+                    raise stop.error_for_call(None)
                 exit_if_only_listeners_remain()
         return True
 

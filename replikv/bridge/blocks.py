@@ -19,6 +19,7 @@ from replikv.errors import ClusterClosedError, OutcomeUnknownError, ReplikvError
 from replikv.peer.requests.outcomes import Outcome
 from replikv.process.callers import current_user, may_wait, repeatable, without_waiting
 from replikv.process.holders import Holder
+from replikv.process.stopping import RunStop, RunStopped, serving
 from replikv.store.leases import Lease, held_leases
 from replikv.store.lowlevel.leases import expiry_of, holder_of, until_lost_s
 
@@ -68,6 +69,8 @@ class Block:
     At the point where trio would cancel the body, the block calls ``lose()`` once, in the peer loop. It then waits for
     the body to exit, so the body can clean up first, as it could under trio. Because the peer loop may be stalled, the
     thread that runs the body also checks the block's leases, using :meth:`remaining_s`.
+
+    If a job's thread enters the block, ``stop`` ends the context manager's waits.
     """
 
     def __init__(
@@ -75,7 +78,9 @@ class Block:
         peer_loop: PeerLoop,
         manager: Callable[[], AbstractAsyncContextManager[Any]],
         lose: Callable[[], None],
+        stop: RunStop | None = None,
     ) -> None:
+        self._stop = stop
         self.peer_loop = peer_loop
         self._manager = manager
         self.lose = lose
@@ -160,7 +165,7 @@ class Block:
         expiry = self.expiry() if error is None or lost else None
         if lost or expiry is not None:
             self.leave(BodyEnd.LOST)
-        elif isinstance(error, Exception):
+        elif isinstance(error, Exception) and not isinstance(error, RunStopped):
             self.leave(BodyEnd.FAILED, error)
         else:
             self.leave(BodyEnd.DONE if error is None else BodyEnd.CANCELLED)
@@ -218,7 +223,7 @@ class Block:
     async def _run(self, user: BlockEntry | None, waits: bool) -> None:
         current_user.set(user)
         try:
-            with self._scope, contextlib.ExitStack() as entering:
+            with self._scope, serving(self._stop), contextlib.ExitStack() as entering:
                 if not waits:
                     entering.enter_context(without_waiting())
                 async with self._manager() as self._value:

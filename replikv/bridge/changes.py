@@ -9,6 +9,7 @@ import trio
 
 from replikv.errors import SchemaError
 from replikv.process.callers import check_may_wait
+from replikv.process.stopping import stoppable
 from replikv.store.change import Change
 from replikv.store.lowlevel.watches import narrowed
 from replikv.store.typed.typed import TypedWatch
@@ -38,7 +39,8 @@ class Inbox:
             self._filling.acquire_nowait()  # avoids a checkpoint
         except trio.WouldBlock:
             check_may_wait()
-            await self._filling.acquire()
+            with stoppable():
+                await self._filling.acquire()
         try:
             if not self.items:
                 self.items.extend(await next_items(source))

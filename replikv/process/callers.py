@@ -28,10 +28,17 @@ class User(Protocol):
     """Either "thread" or "task"."""
     has_begun: bool
     """Whether the body of the block has started. A caller can give up after the trio task has entered the block."""
+    has_timeout: bool
+    """Whether the caller passed ``timeout_s``."""
 
     @property
     def enclosing(self) -> Sequence[object]:
         """The :class:`User` objects of the ``with`` blocks that enclose this block or call."""
+        ...
+
+    @property
+    def suspended(self) -> Sequence[object]:
+        """Those of :attr:`enclosing` that no other task or thread can exit, so that they wait for this one."""
         ...
 
 

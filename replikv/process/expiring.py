@@ -27,13 +27,18 @@ class ExpiringEvent(threading.Event):
         super().__init__()
         self._left_s = left_s
         self._pid = os.getpid()
+        self.callbacks: set[Callable[[], None]] = set()
+        """Functions that :meth:`set` calls, in whichever thread it is called. They must not block or raise."""
 
     def set(self) -> None:
         """Set the event."""
         if self._pid != os.getpid():  # one of the parent's threads may have held the event's mutex during the fork
             super().__init__()
             self._pid = os.getpid()
+            self.callbacks.clear()
         super().set()
+        for callback in self.callbacks.copy():
+            callback()
 
     def is_set(self) -> bool:
         """Return whether the event has been set or has expired."""

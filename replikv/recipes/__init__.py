@@ -4,6 +4,7 @@ They use replikv's public API, and the internal ``store/lowlevel/`` for speed an
 To build your own, start from ``Contenders``.
 """
 
+from replikv.process.stopping import RunStopped
 from replikv.recipes.barrier import Barrier, Passage
 from replikv.recipes.counter import Counter
 from replikv.recipes.election import Elected, Election, Leader, Leaders
@@ -42,6 +43,7 @@ __all__ = [
     "ReadWriteLock",
     "Registration",
     "Run",
+    "RunStopped",
     "Schedule",
     "Semaphore",
     "ServiceRegistry",

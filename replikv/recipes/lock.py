@@ -5,7 +5,7 @@ from typing import Any
 from replikv import Store
 from replikv.recipes.acquiring import Acquirable
 from replikv.recipes.names import recipe_prefix
-from replikv.store.lowlevel.lines import any_contenders, counting, line_of
+from replikv.store.lowlevel.lines import any_contenders, check_not_held, counting, line_of
 
 __all__ = ["Lock"]
 
@@ -48,7 +48,7 @@ class Lock(Acquirable):
         LeaseExpiredError: The lock, or the position in its queue, was lost.
         UnavailableError, OutcomeUnknownError: The cluster did not respond in time. The lock is not held.
         QuotaExceededError: There are too many leases.
-        RuntimeError: This task already holds the lock.
+        RuntimeError: This task already holds the lock, through this object or another one.
         ClusterClosedError: The cluster is not running.
     """
 
@@ -63,10 +63,12 @@ class Lock(Acquirable):
         """Wait until the current holder and all current waiters have released the lock, without acquiring it.
 
         By the time this returns, someone who joined the queue later may hold the lock. A cancelled call has no side
-        effects.
+        effects. Raises RuntimeError if this task holds the lock.
         """
         await self._store.barrier()
         contenders, token = self._holders.contenders, self._store.revision + 1
         with line_of(contenders) as line:
+            if line.nearest(token, 1, counting(contenders)):
+                check_not_held(contenders, token)
             while ahead := line.nearest(token, 1, counting(contenders)):
                 await contenders.wait_gone(ahead)

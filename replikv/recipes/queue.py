@@ -60,6 +60,7 @@ from replikv import (
 )
 from replikv.process.callers import current_user, may_wait
 from replikv.process.logs import get_logger
+from replikv.process.stopping import check_not_stopped, stoppable
 from replikv.process.unentered import must_enter_untested
 from replikv.recipes.arguments import check_count, check_seconds
 from replikv.recipes.changes import wait_changed
@@ -409,12 +410,13 @@ class Queue:
         self._store.check_thread()
         queue = self._pinned()
         while True:
+            check_not_stopped()
             # Granting a lease costs a write, so wait until there is an item to claim before requesting one.
             number = await (queue._reserve() if wait and may_wait() else queue._reserve_if_available())
             if number is None:
                 kind = TimeoutError if wait else trio.WouldBlock
                 raise kind(f"queue {queue.name!r} has no item that can be taken now")
-            lost_race = False
+            lost_race = was_yielded = False
             try:
                 async with queue._store.lease(queue._visibility_s) as lease:
                     reserved, number = number, None
@@ -428,13 +430,15 @@ class Queue:
                         delivery = Delivery(queue, claim, int(plan.number), item, plan.deliveries)
                         try:
                             async with queue._claimants.guard(claim) as delivery._claim_guard:
+                                check_not_stopped()
+                                was_yielded = True
                                 yield delivery
                             if not delivery._manual_ack or delivery._lost:
                                 await queue._acknowledge(delivery)
                             elif not delivery.acknowledged:
                                 await queue._fail(delivery, claim, None)
                         except BaseException as exc:
-                            if (user := current_user.get()) is None or user.has_begun:
+                            if was_yielded and ((user := current_user.get()) is None or user.has_begun):
                                 await queue._fail(delivery, claim, exc)
                             else:
                                 with lease.cleanup(), contextlib.suppress(ReplikvError):
@@ -452,13 +456,17 @@ class Queue:
 
     async def _reserve(self) -> str:
         """Wait for a free item and reserve it, so that no other task in this process tries to claim it."""
-        async with self._watch_lock:
+        with stoppable():
+            await self._watch_lock.acquire()
+        try:
             while self._line.joined or (number := self._reserve_nowait()) is None:  # tasks in line go first
                 with trio.CancelScope() as self._waiting:
                     await wait_changed(
                         self._store, self._prefix, since=self._store.revision, wanted=self._free.may_grow
                     )
                 self._waiting = None
+        finally:
+            self._watch_lock.release()
         return number
 
     async def _reserve_if_available(self) -> str | None:

@@ -19,6 +19,7 @@ from typing import Final
 import trio
 
 from replikv import DeleteRange, Lease, QuotaExceededError, Store, ValueTooLargeError
+from replikv.process.stopping import stoppable
 from replikv.recipes.changes import wait_changed
 from replikv.recipes.queue_items import PADDED_BELOW, PADDING, FreeItems
 
@@ -67,7 +68,8 @@ class WaitingLine:
                 await self._store.put(key, None, lease=lease)
             write_s = min(trio.current_time() - started, WRITE_MAX_S)
             if key != min(self._tasks):
-                await first.wait()
+                with stoppable():
+                    await first.wait()
             await self._wait_for_item(key, write_s)
         finally:
             del self._tasks[key]

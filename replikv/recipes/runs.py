@@ -38,8 +38,9 @@ class Run:
     lost: threading.Event
     """An event that is set when the run times out, loses its lease, or outlasts its grace period at shutdown.
 
-    When it is set, a synchronous job function should return. An async job function is cancelled automatically. A
-    function that returns after it has seen this event is assumed to have stopped early.
+    When it is set, a synchronous job function should return, and its waits for an item, a change or a lock raise
+    :class:`RunStopped`. An async job function is cancelled automatically. A function that returns after it has seen
+    this event is assumed to have stopped early.
     """
     _lease: _Expiring | None = dataclasses.field(repr=False)
     attempt: int = 1

@@ -21,6 +21,9 @@ class Semaphore(Acquirable):
     Tasks acquire the semaphore in order of arrival. Leases, cancellation, errors and the claim's ``fence`` work as for
     :class:`Lock`. Tokens only identify holders: a higher token does not invalidate a lower one.
 
+    A task can hold several slots through separate ``Semaphore`` objects. It gets RuntimeError if it nests blocks of one
+    object, or asks for another slot while it holds all of them.
+
     Args:
         store: The map, or a scope of it. The semaphore's keys are stored under ``semaphores/NAME/``.
         name: The name that identifies the semaphore across processes. Must not contain a slash.

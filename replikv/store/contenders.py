@@ -36,13 +36,14 @@ from replikv.errors import (
     UnavailableError,
 )
 from replikv.machine.record import lease_of, unpack_record
-from replikv.process.callers import check_may_wait, holder_and_enclosing
+from replikv.process.callers import check_may_wait, current_user, holder_and_enclosing
 from replikv.process.logs import get_logger
 from replikv.store.arguments import check_text
 from replikv.store.change import Change, Kind
 from replikv.store.entry import Entry
 from replikv.store.leases import Lease
 from replikv.store.line import Line, shared_line
+from replikv.store.link import Run
 from replikv.store.lowlevel.records import is_claim
 from replikv.store.store import Store
 from replikv.store.txn import Compare
@@ -86,8 +87,12 @@ class Claim:
         return Compare.create_revision(self.key, "==", self.token)
 
 
-_joined: Final[dict[object, list[Claim]]] = {}
-"""The claims of each task or ``with`` block in this process that is inside :meth:`Contenders.join`."""
+_joined: Final[dict[object, list[tuple[Run, Claim]]]] = {}
+"""The claims of each task or ``with`` block in this process that is inside :meth:`Contenders.join`, and their runs."""
+
+
+class _EndlessWaitError(RuntimeError, TimeoutError):
+    """A deadlock in a call with ``timeout_s``. Its caller is prepared for the timeout that waiting would end in."""
 
 
 class Contenders:
@@ -193,12 +198,13 @@ class Contenders:
             with lease._acquiring():
                 claim = Claim(key, await self._store.put(key, value, lease=lease), lease)
             holder, _ = holder_and_enclosing()
-            _joined.setdefault(holder, []).append(claim)
+            joined = self._store._link.latest(), claim
+            _joined.setdefault(holder, []).append(joined)
             try:
                 async with self.guard(claim):
                     yield claim
             finally:
-                _joined[holder].remove(claim)
+                _joined[holder].remove(joined)
                 if not _joined[holder]:
                     del _joined[holder]
 
@@ -276,6 +282,8 @@ class Contenders:
         result is empty. A cancelled call has no side effects.
 
         A rule other than :meth:`nearest` makes each check read the whole queue, as :meth:`all` does.
+
+        Raises RuntimeError if the caller would have to wait for a claim of one of its own enclosing blocks.
         """
         # The default rule is the staticmethod object. A subclass may override who counts as a contender.
         if getattr(rule, "__func__", rule) is Contenders.nearest and type(self) is Contenders:
@@ -283,11 +291,9 @@ class Contenders:
             return
         with self._acquiring(claim):
             await trio.lowlevel.checkpoint()
-            warned = False
-            while entries := rule(self.ahead_of(claim)):
-                check_may_wait()
-                warned = warned or self._warn_if_held(claim)
-                await self.wait_gone([entry.key for entry in entries])
+            while keys := [entry.key for entry in rule(self.ahead_of(claim))]:
+                self._check_may_wait(claim.token, len(keys), among=keys)
+                await self.wait_gone(keys)
 
     async def _wait_behind(self, claim: Claim, limit: int, kind: str = "") -> None:
         """Wait until fewer than ``limit`` contenders of a kind are ahead of a claim, without reading the others."""
@@ -304,8 +310,8 @@ class Contenders:
                     return line.nearest(claim.token, limit, self._counts)
 
                 if blockers():
-                    check_may_wait()
-                    self._warn_if_held(claim)
+                    # A reader counts too: a writer that is ahead of this claim waits for the reader's earlier one.
+                    self._check_may_wait(claim.token, limit)
                     # With a limit of 1, each task already watches a different key, or is released with the others.
                     await line.wait(claim.token, limit if limit > 1 else None, blockers, self.wait_gone)
 
@@ -315,20 +321,32 @@ class Contenders:
         # An application can build a Claim itself, around a lease that it renews.
         return claim.lease._acquiring() if isinstance(claim.lease, Lease) else contextlib.nullcontext()  # type: ignore[redundant-expr]
 
-    def _warn_if_held(self, claim: Claim) -> bool:
-        """Log a warning if the caller has an earlier claim in this queue, and return whether it does."""
-        own = (each for holder in holder_and_enclosing()[1] for each in _joined.get(holder, ()))
-        held = any(
-            each.token < claim.token and each.key.startswith(self._prefix) and self._exists(each) for each in own
-        )
-        if held:
-            get_logger("cluster").warning(
-                "waiting for a lock that the caller holds",
-                lock=self._prefix.rstrip("/"),
-                hint="locks and leaderships are not reentrant, so this may wait forever; pass the result of the"
-                " outer block to the code that needs it",
+    def _check_may_wait(self, token: int, limit: int, among: Collection[str] | None = None) -> None:
+        """Raise RuntimeError if the caller itself has ``limit`` claims ahead of a token, and so would wait forever."""
+        check_may_wait()
+        user, enclosing = current_user.get(), holder_and_enclosing()[1]
+
+        def is_blocked_by(holders: Sequence[object]) -> bool:
+            return limit <= sum(
+                claim.token < token
+                and (claim.key.startswith(self._prefix) if among is None else claim.key in among)
+                and claim.lease.remaining_s > 0  # otherwise, the key is about to expire
+                and run is self._store._link.latest()
+                and self._exists(claim)
+                for holder in holders
+                for run, claim in _joined.get(holder, ())
             )
-        return held
+
+        if not is_blocked_by(enclosing):
+            return
+        name, hint = self._prefix.rstrip("/"), "pass the result of the outer block to the code that needs it"
+        if user is None or is_blocked_by(user.suspended):
+            raise (_EndlessWaitError if user is not None and user.has_timeout else RuntimeError)(
+                f"this {'task' if user is None else user.kind} already holds {name}"
+                f"{f' {limit} times' if limit > 1 else ''}, so waiting for it would deadlock; {hint}"
+            )
+        hint = f"this waits forever, unless another task or thread exits the outer block; {hint}"
+        get_logger("cluster").warning("waiting for a lock that the caller holds", lock=name, hint=hint)
 
     async def wait_gone(self, keys: Collection[str]) -> None:
         """Wait until any of the given contender keys is deleted. This may return early, so check again afterwards.

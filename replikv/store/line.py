@@ -18,6 +18,7 @@ import trio
 from replikv.errors import InternalError
 from replikv.machine.record import Record, is_live, unpack_record
 from replikv.process.callers import check_may_wait
+from replikv.process.stopping import stoppable
 from replikv.store.store import Store
 
 __all__ = ["Line", "shared_line"]
@@ -81,7 +82,8 @@ class Line:
             while keys := blockers():
                 check_may_wait()
                 if position := bisect.bisect_left(waiters, token, key=attrgetter("token")):
-                    await waiters[position - 1].done.wait()
+                    with stoppable():
+                        await waiters[position - 1].done.wait()
                 else:
                     with trio.CancelScope() as waiter.watching:
                         await changed(keys)

@@ -1,25 +1,22 @@
 """Ordinary use and misuse of the map, watches and locks, with the same tests for trio, asyncio and threads."""
 
-import asyncio
 import contextlib
 import copy
 import dataclasses
 import functools
-import importlib
 import inspect
 import itertools
 import threading
-import time
 import warnings
 from collections.abc import Collection, Generator, Iterable, Mapping, MappingView
 from typing import Any
 
 import pydantic
 import pytest
-import structlog.testing
 import trio
+from every_api import done, entered, on_every_api
 
-from replikv import Cluster, ConfigurationError, LaggedError, LeaseExpiredError, aio, blocking
+from replikv import ConfigurationError, LaggedError, LeaseExpiredError, blocking
 from replikv.blocking import recipes
 
 
@@ -28,43 +25,8 @@ class User:
     name: str
 
 
-async def done(result):
-    return await result if inspect.isawaitable(result) else result
-
-
 async def step(changes):
     return await anext(changes) if hasattr(changes, "__anext__") else next(changes)
-
-
-def entered(manager):
-    is_async = hasattr(manager, "__aenter__") and not isinstance(manager, blocking.Cluster)
-    return manager if is_async else as_async(manager)
-
-
-@contextlib.asynccontextmanager
-async def as_async(manager):
-    with manager as value:
-        yield value
-
-
-def on_every_api(test):
-    """Call ``test(cluster, recipes)``. With threads, the coroutine never suspends, so it needs no event loop."""
-
-    async def main(api):
-        async with entered(importlib.import_module(api).Cluster("a")) as cluster:
-            await test(cluster, importlib.import_module(f"{api}.recipes"))
-
-    @pytest.mark.parametrize("api", ["replikv", "replikv.aio", "replikv.blocking"])
-    def run(api):
-        if api == "replikv":
-            trio.run(main, api)
-        elif api == "replikv.aio":
-            asyncio.run(main(api))
-        else:
-            with pytest.raises(StopIteration):
-                main(api).send(None)
-
-    return run
 
 
 @pytest.fixture
@@ -234,56 +196,6 @@ async def test_other_context_managers_can_be_optional_or_unused(cluster, recipes
 
 def test_a_context_manager_still_works_as_a_decorator(cluster):
     assert 1 == cluster.connect()(cluster.store.increment)("calls")
-
-
-def own_lock_warnings(logs):
-    return [log["lock"] for log in logs if log["event"] == "waiting for a lock that the caller holds"]
-
-
-async def test_waiting_for_ones_own_lock_is_logged_on_trio(autojump_clock):
-    with structlog.testing.capture_logs() as logs:
-        async with Cluster("a") as cluster:
-            for acquire in (cluster.lock, cluster.leading):
-                with trio.move_on_after(1):
-                    async with acquire("x"), acquire("x"):
-                        pass
-    assert ["locks/x", "_replikv/leading/x"] == own_lock_warnings(logs)
-
-
-def test_waiting_for_ones_own_lock_is_logged_on_asyncio():
-    async def main():
-        async with aio.Cluster("a") as cluster, cluster.lock("x"):
-            while not own_lock_warnings(logs):
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(0.1), cluster.lock("x"):
-                        pass
-
-    with structlog.testing.capture_logs() as logs:
-        asyncio.run(main())
-    assert ["locks/x"] == own_lock_warnings(logs)
-
-
-def test_waiting_for_ones_own_lock_is_logged_on_threads(cluster):
-    with structlog.testing.capture_logs() as logs, cluster.lock("x"):
-        while not own_lock_warnings(logs):
-            with pytest.raises(TimeoutError), cluster.lock("x", timeout_s=0.1):
-                pass
-    assert ["locks/x"] == own_lock_warnings(logs)
-
-
-def test_waiting_for_another_thread_is_not_logged(cluster):
-    def acquire():
-        with cluster.lock("y"), cluster.lock("x"):
-            pass
-
-    other = threading.Thread(target=acquire)
-    with structlog.testing.capture_logs() as logs:
-        with cluster.lock("x"):
-            other.start()
-            while cluster.store.count("locks/x/") < 2:
-                time.sleep(0.001)
-        other.join()
-    assert [] == own_lock_warnings(logs)
 
 
 def test_a_zero_timeout_fails_only_if_the_call_would_wait_for_others(cluster):

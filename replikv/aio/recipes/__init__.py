@@ -9,7 +9,7 @@ from replikv.aio.recipes.locks import Lock, ReadWriteLock, Semaphore
 from replikv.aio.recipes.queue import Delivery, Queue
 from replikv.aio.recipes.registry import Balancer, EndpointWatch, Registration, ServiceRegistry
 from replikv.aio.recipes.schedule import Schedule
-from replikv.recipes import DeadItem, Endpoint, Leader, NoEndpointError, Passage, QueueStatistics, Run
+from replikv.recipes import DeadItem, Endpoint, Leader, NoEndpointError, Passage, QueueStatistics, Run, RunStopped
 
 __all__ = [
     "Balancer",
@@ -31,6 +31,7 @@ __all__ = [
     "ReadWriteLock",
     "Registration",
     "Run",
+    "RunStopped",
     "Schedule",
     "Semaphore",
     "ServiceRegistry",

@@ -85,7 +85,7 @@ class Lock(Acquirable[recipes.Lock]):
         LeaseExpiredError: The lock, or the position in its queue, was lost.
         UnavailableError, OutcomeUnknownError: The cluster did not respond in time. The lock is not held.
         QuotaExceededError: There are too many leases.
-        RuntimeError: This task already holds the lock.
+        RuntimeError: This task already holds the lock, through this object or another one.
         ClusterClosedError: The cluster is not running.
     """
 
@@ -103,7 +103,7 @@ class Lock(Acquirable[recipes.Lock]):
         """Wait until the current holder and all current waiters have released the lock, without acquiring it.
 
         By the time this returns, someone who joined the queue later may hold the lock. A cancelled call has no side
-        effects.
+        effects. Raises RuntimeError if this task holds the lock.
         """
         return await self._wait(self._wrapped.wait_released)
 
@@ -118,6 +118,9 @@ class Semaphore(Acquirable[recipes.Semaphore]):
 
     Tasks acquire the semaphore in order of arrival. Leases, cancellation, errors and the claim's ``fence`` work as for
     :class:`Lock`. Tokens only identify holders: a higher token does not invalidate a lower one.
+
+    A task can hold several slots through separate ``Semaphore`` objects. It gets RuntimeError if it nests blocks of one
+    object, or asks for another slot while it holds all of them.
 
     Args:
         store: The map, or a scope of it. The semaphore's keys are stored under ``semaphores/NAME/``.

@@ -9,7 +9,7 @@ from replikv.blocking.recipes.locks import Lock, ReadWriteLock, Semaphore
 from replikv.blocking.recipes.queue import Delivery, Queue
 from replikv.blocking.recipes.registry import Balancer, EndpointWatch, Registration, ServiceRegistry
 from replikv.blocking.recipes.schedule import Schedule
-from replikv.recipes import DeadItem, Endpoint, Leader, NoEndpointError, Passage, QueueStatistics, Run
+from replikv.recipes import DeadItem, Endpoint, Leader, NoEndpointError, Passage, QueueStatistics, Run, RunStopped
 
 __all__ = [
     "Balancer",
@@ -31,6 +31,7 @@ __all__ = [
     "ReadWriteLock",
     "Registration",
     "Run",
+    "RunStopped",
     "Schedule",
     "Semaphore",
     "ServiceRegistry",

@@ -93,7 +93,7 @@ class Lock(Acquirable[recipes.Lock]):
         LeaseExpiredError: The lock, or the position in its queue, was lost.
         UnavailableError, OutcomeUnknownError: The cluster did not respond in time. The lock is not held.
         QuotaExceededError: There are too many leases.
-        RuntimeError: This thread already holds the lock.
+        RuntimeError: This thread already holds the lock, through this object or another one.
         ClusterClosedError: The cluster is not running.
         TimeoutError: ``timeout_s`` elapsed.
     """
@@ -114,7 +114,7 @@ class Lock(Acquirable[recipes.Lock]):
         """Wait until the current holder and all current waiters have released the lock, without acquiring it.
 
         By the time this returns, someone who joined the queue later may hold the lock. A call that times out or is
-        interrupted has no side effects.
+        interrupted has no side effects. Raises RuntimeError if this thread holds the lock.
 
         ``timeout_s`` is the maximum number of seconds to wait before raising TimeoutError.
         """
@@ -131,6 +131,9 @@ class Semaphore(Acquirable[recipes.Semaphore]):
 
     Threads acquire the semaphore in order of arrival. Leases, timeouts, errors and the claim's ``fence`` work as for
     :class:`Lock`. Tokens only identify holders: a higher token does not invalidate a lower one.
+
+    A thread can hold several slots through separate ``Semaphore`` objects. It gets RuntimeError if it nests blocks of
+    one object, or asks for another slot while it holds all of them.
 
     Args:
         store: The map, or a scope of it. The semaphore's keys are stored under ``semaphores/NAME/``.

@@ -17,6 +17,7 @@ from replikv.peer.monitoring.unavailability import unreachable_voters
 from replikv.peer.supervisor import Supervisor
 from replikv.process.callers import check_may_wait, may_wait
 from replikv.process.logs import get_logger
+from replikv.process.stopping import check_not_stopped
 from replikv.raft.roles import Role
 
 __all__ = ["Monitor"]
@@ -77,6 +78,7 @@ class Monitor:
                     self._log.warning("waiting to be ready", reason=reason)
                     logged = reason
             check_may_wait()
+            check_not_stopped()
             await trio.sleep(self._settings.heartbeat_interval_s / 2)
 
     def _why_unready(self, missing: Sequence[str]) -> str:

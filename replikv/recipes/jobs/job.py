@@ -7,9 +7,11 @@ import zlib
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import ClassVar, Final, Literal
+from typing import ClassVar, Final, Literal, cast
 
 from replikv.jobs.state import FOREVER, NEVER, JobKeys, JobState, backoff_s
+from replikv.process.expiring import ExpiringEvent
+from replikv.process.stopping import ending_waits
 from replikv.recipes.jobs.origins import Origin
 from replikv.recipes.jobs.triggers import Cron, Every, Trigger
 from replikv.recipes.runs import Run
@@ -77,8 +79,10 @@ class Job:
         return inspect.iscoroutinefunction(self.function)
 
     def call(self, run: Run) -> object:
-        """Call the function, and return its result, which may be awaitable."""
-        return self.function(run) if self.takes_run else self.function()
+        """Call the function, and return its result, which may be awaitable. Return None after RunStopped."""
+        with ending_waits(self.name, cast("ExpiringEvent", run.lost)):
+            return self.function(run) if self.takes_run else self.function()
+        return None
 
     # -- before a run. ``waited_s`` is how long the state has been unchanged, on the monotonic clock. ------------------
 

@@ -6,13 +6,13 @@ of runs therefore never overlap.
 
 import contextlib
 import datetime
-import threading
 from collections.abc import AsyncGenerator, Awaitable, Iterator
 
 import trio
 
 from replikv import Cluster, Compare, ConfigurationError, Lease, ReplikvError, Store
 from replikv.jobs import state as job_state
+from replikv.process.expiring import ExpiringEvent
 from replikv.process.logs import get_logger
 from replikv.recipes.changes import wait_changed
 from replikv.recipes.jobs import records
@@ -33,7 +33,7 @@ def unfenced_run(job: Job) -> Run:
     reason = "the job runs with the default settings, and nothing keeps another run from starting"
     get_logger("cluster").warning("no cluster to connect to", job=job.name, reason=reason)
     fence = Compare.create_revision(job.keys.running, "==", 0)
-    return Run(job.name, datetime.datetime.now(datetime.UTC), 0, fence, threading.Event(), None)
+    return Run(job.name, datetime.datetime.now(datetime.UTC), 0, fence, ExpiringEvent(), None)
 
 
 @contextlib.contextmanager

@@ -27,6 +27,11 @@ async def wait_behind(contenders: Contenders, claim: Claim, limit: int, kind: st
     await contenders._wait_behind(claim, limit, kind)
 
 
+def check_not_held(contenders: Contenders, token: int) -> None:
+    """Before waiting for the contenders ahead of a token, raise RuntimeError if the caller is one of them."""
+    contenders._check_may_wait(token, 1)
+
+
 def check_claim(contenders: Contenders, claim: Claim) -> None:
     """Raise LeaseExpiredError if the claim's key has been deleted, according to the local replica."""
     contenders._check(claim)

@@ -13,6 +13,7 @@ change to each key.
 
 import functools
 import itertools
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -27,6 +28,7 @@ from replikv.machine.record import Record, is_live, mod_revision_of
 from replikv.machine.reserved_keys import visible_parts
 from replikv.process.callers import check_may_wait
 from replikv.process.forks import ProcessLocal
+from replikv.process.stopping import check_not_stopped, stop_of_task, stoppable
 from replikv.store.arguments import check_count
 from replikv.store.change import Change
 from replikv.store.entry import entry_of
@@ -202,6 +204,8 @@ class Watch[C: Change = Change](ProcessLocal):
     @trio.lowlevel.enable_ki_protection
     async def __anext__(self) -> C:
         self._check_thread()
+        if serves_job := stop_of_task() is not None:
+            check_not_stopped()
         if self._ready:
             await self._yield_control()
         elif self._progress_due or not self._live:
@@ -218,7 +222,10 @@ class Watch[C: Change = Change](ProcessLocal):
                 continue
             check_may_wait()
             timed = self._progress or self._progress_due
-            await (self._sleep_for(self._hub.progress_interval_s) if timed else self._sleep())
+            if timed or serves_job:
+                await self._sleep_for(self._hub.progress_interval_s if timed else math.inf)
+            else:
+                await self._sleep()
             change = self._direct.pop(trio.lowlevel.current_task(), None)
             if change is not None and not self._closed:
                 return self._convert(*change)  # type: ignore[return-value]
@@ -274,7 +281,7 @@ class Watch[C: Change = Change](ProcessLocal):
 
     async def _sleep_for(self, seconds: float) -> None:
         """Like :meth:`_sleep`, but with a timeout, after which a progress notification may become due."""
-        with trio.move_on_after(seconds) as waiting:
+        with stoppable(), trio.move_on_after(seconds) as waiting:
             await self._sleep()
         if waiting.cancelled_caught and self._live and self._hub.published > self._delivered:
             self._progress_due = True
