@@ -258,6 +258,7 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool | None:  # a plain bool would tell type checkers that exceptions may be suppressed
         exit_if_lifespan_abandoned()
+        self._lifecycle.jobs.note_exit(error)
         block = self._blocks.find(asyncio_task())
         self._blocks.remove(block)
         if block is None:
@@ -333,7 +334,14 @@ class ClusterBase(Wrapper[replikv.Cluster]):
             await self.start()
         if (task := self._peer_task) is not None:
             self._awaited_task = task
-            await task
+            try:
+                await asyncio.wait([task])
+            except asyncio.CancelledError:
+                self._lifecycle.jobs.note_cancellation()
+                task.cancel()
+                await task
+                raise
+            task.result()
 
     async def shutdown(self) -> None:
         """Shut down the peer gracefully and wait until it has stopped, with all acknowledged writes on disk.
@@ -346,6 +354,7 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         stalled, it raises UnavailableError or OutcomeUnknownError after ``settings.request_timeout_s``.
         """
         exit_if_lifespan_abandoned()
+        self._lifecycle.jobs.note_exit()
         if self._caller.forked or not self._caller.has_opened:
             return
         peer_loop, loop = self._caller.peer_loop, check_asyncio()

@@ -41,6 +41,7 @@ class ScheduleBase(Wrapper[recipes.Schedule]):
         This call waits for the runs in progress, as a shutdown does: each gets its job's grace period to finish, and is
         then aborted. If this call is cancelled, the jobs still stop.
         """
+        self._scheduler.host.note_exit()
         self._scheduler.switch.turn(on=False)
         if self._scheduler.is_open:
             await self._call(self._wrapped.stop)

@@ -91,6 +91,7 @@ class _ClusterBlock(ThreadBlock[object]):
         self._entry.end()
 
     def abandon(self) -> None:
+        self._lifecycle.jobs.note_exit()
         try:
             super().abandon()
         finally:
@@ -101,6 +102,7 @@ class _ClusterBlock(ThreadBlock[object]):
     ) -> bool:
         if self._caller.peer_loop.exiting or not self._once.acquire(blocking=False):
             return False
+        self._lifecycle.jobs.note_exit(error)
         try:
             return super().__exit__(kind, error, traceback)
         finally:
@@ -463,6 +465,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         the calling thread.
         """
         self._lifecycle.forbid_implicit_start()
+        self._lifecycle.jobs.note_exit()
         if not (in_failure_report.get() and self._lost.is_set()):  # or the program would exit without the error
             self._leave([*self._blocks])
 

@@ -38,6 +38,7 @@ class ScheduleBase(Wrapper[recipes.Schedule]):
         Args:
             timeout_s: The maximum number of seconds to wait before raising TimeoutError. The jobs stop regardless.
         """
+        self._scheduler.host.note_exit()
         self._scheduler.switch.turn(on=False)
         if self._scheduler.is_open:
             self._call(timeout_s, self._wrapped.stop)

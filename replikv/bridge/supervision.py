@@ -41,7 +41,7 @@ class Supervision:
         self._role = current_role()
         # Workers that were forked before the cluster started have not inherited it.
         self._has_heirs = lifecycle.has_heirs and self._role is not Role.MASTER
-        self._has_run_jobs = self._has_warned = False
+        self._has_run_jobs = self._has_warned = self._was_stopping = False
         self._began_in_uvicorn = uvicorn.handles_sigterm()
         self._scope = trio.CancelScope()
         register_at_fork(self)
@@ -77,10 +77,17 @@ class Supervision:
                 self._adapt()
                 if self._role is Role.MASTER and self._has_heirs and not self._has_warned:
                     self._check_subscriptions()
+                self._follow_stopping_master()
             if lifecycle.jobs.has_jobs:
                 uvicorn.warn_about_jobs_in_reloader()
             # The reloader's peer would keep validating settings against the old code. Its child runs its own.
             await lifecycle.shutdown()
+
+    def _follow_stopping_master(self) -> None:
+        """A master that runs the host's peer waits for its workers' jobs before it shuts that peer down."""
+        was_stopping, self._was_stopping = self._was_stopping, self._role is Role.MASTER and is_stopping()
+        if was_stopping and self._was_stopping and self._lifecycle.jobs.has_jobs:
+            self._lifecycle.runner.prepare_for_kill()
 
     def _check_subscriptions(self) -> None:
         """Warn if a subscription was open during a fork. A server that spawns its workers imports them afresh."""

@@ -56,6 +56,7 @@ class ClusterBase(ProcessLocal):
         From another thread, use ``trio.from_thread.run(cluster.shutdown)``. If trio did not start that thread, also
         pass ``trio_token=``.
         """
+        self._lifecycle.jobs.note_exit()
         await self._lifecycle.shutdown(cancels_start=True)
 
     if not TYPE_CHECKING:  # hidden from type checkers, so that they flag a plain ``with``
@@ -85,6 +86,7 @@ class ClusterBase(ProcessLocal):
         block = self._blocks[task].pop()
         if not self._blocks[task]:
             del self._blocks[task]
+        self._lifecycle.jobs.note_exit(error)
         return await block.__aexit__(kind, error, traceback)
 
     @contextlib.asynccontextmanager

@@ -84,6 +84,8 @@ class Lifecycle:
         self.registrations = runner.registrations
         self.jobs = runner.registrations.jobs
         self.jobs.needs_cluster = self._needs_cluster
+        if not runner.is_host:
+            self.jobs.prepare_for_kill = runner.prepare_for_kill
         self.settings = runner.config.settings
         self._api: Api = "trio"
         self._state = State.NEW
@@ -488,7 +490,7 @@ class Lifecycle:
     async def _run_in_scope(self, run: _Run, started: Started) -> None:
         try:
             with run.scope, current_stall_detector().watched():
-                await self.runner.run(started, self.finish_jobs)
+                await self.runner.run(started, self._before_shutdown)
         except Exception as exc:
             if run.has_opened and self.has_server:
                 self.log_failure(exc)
@@ -550,6 +552,11 @@ class Lifecycle:
         assert self._run is not None
         self._run.server = server
         self._update_jobs()
+
+    async def _before_shutdown(self) -> None:
+        if not self.is_shutting_down:  # nobody has asked for this shutdown, so the task in :meth:`run` was cancelled
+            self.jobs.note_cancellation()
+        await self.finish_jobs()
 
     async def finish_jobs(self) -> None:
         """Start no more runs, and wait for those in progress. This is the first step of a graceful shutdown."""

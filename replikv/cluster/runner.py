@@ -112,6 +112,7 @@ class Runner:
         self._mode = Mode.MEMBER
         self._connect_timeout_s = 0.0
         self._before_shutdown: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+        self._expects_kill = False
         self.host: Lifecycle | None = None
         """With ``workers``, the lifecycle of the host's peer, whether or not this process is running it."""
         self.host_snapshots: HostSnapshots | None = None
@@ -226,6 +227,12 @@ class Runner:
             if self.stopped_peer is not None:  # with ``workers``, it may be the host's peer that failed
                 self.stopped_peer.access.record_failure(exc)
             raise
+
+    def prepare_for_kill(self) -> None:
+        """Back up and hand over now, because the process may be killed before its jobs have finished."""
+        self._expects_kill = True
+        for peer in self.peers:
+            peer.supervisor.prepare_for_kill()
 
     async def back_up_last(self) -> None:
         """Write a final backup after a graceful shutdown, or warn if the data is about to be lost."""
@@ -366,6 +373,8 @@ class Runner:
                 else:
                     await start_worker(nursery, peer, socket)
                 self.peer = peer
+                if self._worker is not None and self._worker._expects_kill:  # the other workers have exited first
+                    peer.supervisor.prepare_for_kill(at_once=True)
                 self.hub = WatchHub(peer, runs_callbacks=self.runs_callbacks)
                 bindings = self.registrations.bindings
                 run = Run(peer, self.hub, bindings.attach(peer), bindings)

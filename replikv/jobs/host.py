@@ -1,8 +1,10 @@
 """The interface through which scheduled jobs take part in a cluster's startup and shutdown."""
 
+import asyncio
 import contextlib
 import contextvars
 import os
+import sys
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import Final, Protocol
@@ -10,9 +12,15 @@ from typing import Final, Protocol
 import trio
 
 from replikv.jobs.eligibility import Hold
+from replikv.process import servers
+from replikv.process.exception_groups import leaves
+from replikv.process.signals import has_stop_signal, interrupt_count
 from replikv.process.switch import Switch
 
 __all__ = ["JobHost"]
+
+GRACE_S: Final = 20.0
+"""The default grace period. With the rest of a shutdown, it fits into the 30 s that gunicorn and Kubernetes allow."""
 
 _job: Final = contextvars.ContextVar[tuple["JobHost", Callable[[], bool]] | None]("job", default=None)
 
@@ -52,11 +60,16 @@ class JobHost:
         self.exits = 0
         """How often the application has exited the cluster or stopped it. A job can be redeclared after each exit."""
         self._switch = Switch(on=True)
-        # For each run in progress, an event that is set when it has finished or been aborted, and its grace period.
-        self._runs: dict[trio.Event, float] = {}
+        # For each run in progress, an event that is set when it has finished or been aborted, and its job's grace_s.
+        self._runs: dict[trio.Event, float | None] = {}
         self._unfenced_runs: list[None] = []
         self.needs_cluster: Callable[[], bool] = lambda: False
         """Returns whether ``run_now`` fails if it finds no cluster. The lifecycle sets it."""
+        self.prepare_for_kill: Callable[[], None] = lambda: None
+        """Called when a process that is exiting has to wait for a run. The lifecycle sets it."""
+        # Whether the application has been interrupted since a run last began, and ``interrupt_count()`` at the start.
+        self._is_interrupted = False
+        self._interrupts = interrupt_count()
 
     # -- for schedules -------------------------------------------------------------------------------------------------
 
@@ -79,15 +92,27 @@ class JobHost:
         await trio.lowlevel.checkpoint_if_cancelled()
 
     @contextlib.contextmanager
-    def delaying_shutdown(self, grace_s: float) -> Iterator[None]:
+    def delaying_shutdown(self, grace_s: float | None) -> Iterator[None]:
         """Keep the peer running during a job's run. Once it is cancelled, the block must exit within a bounded time."""
         runs, finished = self._runs, trio.Event()
-        runs[finished] = grace_s
+        runs[finished], self._is_interrupted = grace_s, False
         try:
             yield
         finally:
             del runs[finished]
             finished.set()
+
+    def grace_for(self, grace_s: float | None) -> float:
+        """Return the grace period for a job's ``grace_s``. Ctrl-C can shorten the default at any time. Thread-safe."""
+        if grace_s is not None:
+            return grace_s
+        is_interrupted = self._is_interrupted or self._interrupts != interrupt_count() or servers.is_impatient()
+        return self.shutdown_timeout_s if is_interrupted else max(GRACE_S, self.shutdown_timeout_s)
+
+    def schedule_stopping(self) -> None:
+        """Treat ``Schedule.stop`` as the first step of a shutdown, if the process has been told to stop."""
+        if has_stop_signal() or servers.is_stopping():
+            self._prepare_for_wait()
 
     @contextlib.contextmanager
     def calling(self, is_active: Callable[[], bool]) -> Iterator[None]:
@@ -131,7 +156,22 @@ class JobHost:
     @property
     def grace_s(self) -> float:
         """The longest grace period of the runs in progress, or 0 if there are none. Thread-safe."""
-        return max(self._runs.copy().values(), default=0.0)
+        return max(map(self.grace_for, set(self._runs.copy().values())), default=0.0)
+
+    def note_exit(self, error: BaseException | None = None) -> None:
+        """Shorten the default grace period if the application is stopping because of Ctrl-C. Thread-safe.
+
+        ``error`` defaults to the exception that the caller is handling.
+        """
+        error = error or sys.exception()
+        if isinstance(error, asyncio.CancelledError):
+            self.note_cancellation()
+        elif error is not None and any(isinstance(each, KeyboardInterrupt) for each in leaves(error)):
+            self._is_interrupted = True
+
+    def note_cancellation(self) -> None:
+        """Take a cancellation for Ctrl-C, which a task sees in that form, unless SIGTERM could have caused it too."""
+        self._is_interrupted |= not servers.handles_sigterm()
 
     def follow(self, decide: Callable[[], Hold | None]) -> None:
         """Start or stop the jobs according to a decision, which is repeated in case another thread has changed it."""
@@ -141,9 +181,14 @@ class JobHost:
 
     def forget_runs(self) -> None:
         """Discard the runs of the previous shutdown, or of the parent process. Call this before each start."""
-        self._runs = {}
+        self._runs, self._interrupts = {}, interrupt_count()
+
+    def _prepare_for_wait(self) -> None:
+        if self.grace_s:
+            self.prepare_for_kill()
 
     async def wait_for_runs(self) -> None:
-        """Wait until no run is in progress."""
+        """Wait until no run is in progress, as the first step of a shutdown."""
+        self._prepare_for_wait()
         while self._runs:
             await next(iter(self._runs)).wait()

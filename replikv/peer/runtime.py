@@ -8,7 +8,7 @@ import math
 import random
 import re
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
 
 import trio
@@ -219,17 +219,17 @@ class Runtime:
                 self._nursery = None
                 driver.end()
 
-    async def step_down(self, deadline: float) -> None:
+    async def step_down(self, deadline: float, among: Collection[str] | None = None) -> None:
         """Transfer leadership before shutting down, which saves the cluster an election timeout.
 
-        Returns early if the deadline passes or the runtime fails.
+        ``among`` limits the choice of successor. Returns early if the deadline passes or the runtime fails.
         """
         node, driver = self.driver.node, self.driver
         if self.running and node.raft.role is Role.FOLLOWER:
             await driver.lease_handover.notify_leader(deadline)
         if not self.running or node.raft.role is not Role.LEADER:
             return
-        if not node.transfer_leadership(driver.successor()):
+        if not node.transfer_leadership(driver.successor(among)):
             await driver.lease_handover.checkpoint_without_successor(deadline)
             return
         driver.wake()

@@ -13,7 +13,14 @@ from replikv.errors import ConfigurationError
 from replikv.process.forks import register_at_fork
 from replikv.process.loop_thread import check_trio
 
-__all__ = ["SignalHandlers", "polling_for_signals", "stop_on_signal"]
+__all__ = [
+    "SignalHandlers",
+    "has_stop_signal",
+    "interrupt_count",
+    "note_interrupt",
+    "polling_for_signals",
+    "stop_on_signal",
+]
 
 STOP_SIGNALS: Final = tuple(
     getattr(signal, name) for name in ("SIGTERM", "SIGINT", "SIGBREAK") if hasattr(signal, name)
@@ -21,6 +28,27 @@ STOP_SIGNALS: Final = tuple(
 """Only Windows has SIGBREAK (Ctrl-Break). It is the only signal there that a parent can send to one child."""
 
 WAKE_INTERVAL_S: Final = 0.5
+
+_interrupts = 0
+
+_signalled: Final[set[SignalHandlers]] = set()
+"""The open ``stop_on_signal`` blocks that have received a signal."""
+
+
+def note_interrupt() -> None:
+    """Record that somebody is waiting for this process to stop, after pressing Ctrl-C or editing its code."""
+    global _interrupts  # noqa: PLW0603
+    _interrupts += 1
+
+
+def interrupt_count() -> int:
+    """Return how often :func:`note_interrupt` has been called."""
+    return _interrupts
+
+
+def has_stop_signal() -> bool:
+    """Return whether a signal is stopping a ``stop_on_signal`` block."""
+    return bool(_signalled)
 
 
 @contextlib.contextmanager
@@ -97,9 +125,16 @@ class SignalHandlers:
 
     def __enter__(self) -> None:
         for number in self._signals:
-            self._previous.setdefault(number, signal.signal(number, lambda _number, _frame: self._handle()))
+            self._previous.setdefault(number, signal.signal(number, self._on_signal))
+
+    def _on_signal(self, number: int, _: object) -> None:
+        _signalled.add(self)
+        if number == signal.SIGINT:
+            note_interrupt()
+        self._handle()
 
     def __exit__(self, *_: object) -> None:
+        _signalled.discard(self)
         for number, previous in self._previous.items():
             # None means that the previous handler was not installed from Python and cannot be restored.
             signal.signal(number, signal.SIG_DFL if previous is None else previous)

@@ -82,7 +82,7 @@ class Schedule:
             :meth:`start` is called.
     """
 
-    def __init__(self, cluster: Cluster, *, ttl_s: float = 5.0, autostart: bool = True) -> None:
+    def __init__(self, cluster: Cluster, *, ttl_s: float = 10.0, autostart: bool = True) -> None:
         if not isinstance(cluster, Cluster):
             raise ConfigurationError(
                 f"Schedule needs a replikv.Cluster, not {cluster!r:.100}; if you use replikv.aio or replikv.blocking,"
@@ -110,6 +110,8 @@ class Schedule:
         This call waits for the runs in progress, as a shutdown does: each gets its job's grace period to finish, and is
         then aborted. If this call is cancelled, the jobs still stop.
         """
+        self._scheduler.host.note_exit()
+        self._scheduler.host.schedule_stopping()
         self._scheduler.switch.turn(on=False)
         await self._scheduler.switch.wait_stopped()
 
@@ -185,9 +187,10 @@ class Schedule:
                 process stops running the job until one of them exits.
             retries: How many more times to try a run that raises an exception or times out. The delay starts at about
                 a second and doubles each time. It is capped at the job's interval or ten minutes, whichever is shorter.
-            grace_s: How many seconds a shutdown waits for a run in progress before aborting it. Defaults to
-                ``settings.shutdown_timeout_s``. The run can use the cluster as usual in the meantime. An aborted
-                function that does not stop promptly keeps its lease until the lease expires.
+            grace_s: How many seconds a shutdown waits for a run in progress before aborting it. The default is 20, or
+                ``settings.shutdown_timeout_s`` if that is longer. After Ctrl-C, and under a reloader or a development
+                server, the default is ``settings.shutdown_timeout_s``. The run can use the cluster as usual in the
+                meantime. An aborted function that does not stop promptly keeps its lease until the lease expires.
 
         Raises:
             ConfigurationError: An argument is invalid, or the function cannot be used as a job.
@@ -322,7 +325,7 @@ class Schedule:
                 cut_off=cut_off,
                 timeout_s=math.inf if timeout_s is None else timeout_s,
                 retries=retries,
-                grace_s=self._scheduler.host.shutdown_timeout_s if grace_s is None else grace_s,
+                grace_s=grace_s,
                 origin=origin_of(function, trigger.description) if name is None else None,
                 redact=self._scheduler.host.redact,
                 calling=self._scheduler.host.calling,

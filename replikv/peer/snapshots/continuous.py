@@ -109,6 +109,7 @@ class ContinuousBackup:
         self._seen: tuple[str, Fingerprints | None] = "", None
         # The position of the backup that was marked as final until this peer removed the mark, if any.
         self._withdrawn: int | None = None
+        self._hurry = trio.Event()
         # Allow one call at a time, so that threads do not pile up behind a call that hangs.
         self._limiter = trio.CapacityLimiter(1)
         self._log = get_logger("backup", location=location.name)
@@ -150,6 +151,11 @@ class ContinuousBackup:
     def is_large(self) -> bool:
         """Whether the state is so large that backups are throttled."""
         return self._interval_s() > self._settings.backup_interval_s
+
+    def hurry(self) -> None:
+        """Have :meth:`run` back up the current state without its usual delay. A large state is left to the leader."""
+        if not (self.is_large and self._standby_s()):
+            self._hurry.set()
 
     async def finish(
         self, *, is_final: bool, keeps_mark: bool, has_resumed: Callable[[], Awaitable[bool]] | None
@@ -196,7 +202,10 @@ class ContinuousBackup:
         listed_at, least_s = trio.current_time(), self._settings.backup_interval_s
         wanted, changed_at = self._saved, math.inf
         while True:
-            await trio.sleep(least_s / 6)
+            with trio.move_on_after(least_s / 6):
+                await self._hurry.wait()
+                self._hurry = trio.Event()
+                return self._position()
             now, position, urgency = trio.current_time(), self._position(), self._runtime().replica.urgency
             if wanted <= self._saved < (urgent := urgency.last_urgent_change(position)):
                 wanted, changed_at = urgent, now

@@ -24,8 +24,10 @@ from replikv.process.servers.adapter import Adapter, Role
 __all__ = [
     "Role",
     "current_role",
+    "handles_sigterm",
     "hides_stopping",
     "is_exiting",
+    "is_impatient",
     "is_server_loaded",
     "is_stopping",
     "may_become_supervisor",
@@ -109,12 +111,19 @@ def is_stopping() -> bool:
     return any(adapter.is_stopping() for adapter in ADAPTERS)
 
 
+def is_impatient() -> bool:
+    """Return whether a developer is waiting if this process stops, because of a reloader or after Ctrl-C."""
+    has_option = is_server_loaded() and "--reload" in sys.argv  # the only trace in Hypercorn's and Granian's workers
+    return has_option or current_role() is Role.RELOADER or any(adapter.is_impatient() for adapter in ADAPTERS)
+
+
 def hides_stopping() -> bool:
     """Return whether this process handles SIGTERM in a way that :func:`is_stopping` would miss."""
-    return _handles_sigterm() and not (uvicorn.handles_sigterm() or gunicorn.shows_stopping())
+    return handles_sigterm() and not (uvicorn.handles_sigterm() or gunicorn.shows_stopping())
 
 
-def _handles_sigterm() -> bool:
+def handles_sigterm() -> bool:
+    """Return whether SIGTERM would start a graceful shutdown, instead of killing this process."""
     return callable(signal.getsignal(signal.SIGTERM)) or uwsgi.is_loaded()  # uWSGI's handler is written in C
 
 
@@ -125,7 +134,7 @@ def is_exiting() -> bool:
 
 def stop_server() -> bool:
     """Send SIGTERM to this process if it handles that signal, as servers do, and return whether it was sent."""
-    if handled := _handles_sigterm():
+    if handled := handles_sigterm():
         if sys.platform == "win32":  # os.kill would terminate the process without running the handler
             signal.raise_signal(signal.SIGTERM)
         else:

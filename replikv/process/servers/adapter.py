@@ -41,6 +41,8 @@ class Adapter:
     launchers: tuple[str, ...] = ()
     """The modules that import the application before they decide what to do with it."""
     is_stopping: Callable[[], bool] = lambda: False
+    is_impatient: Callable[[], bool] = lambda: False
+    """Return whether this is a development server or a reloader's child, or has seen Ctrl-C."""
     is_worker: Callable[[], bool] = lambda: False
     """Return True if the server's own state shows that this is a worker. It may miss some, and must be cheap."""
     before_fork: Callable[[], Callable[[], bool]] = lambda: lambda: False

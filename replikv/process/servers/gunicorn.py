@@ -66,6 +66,7 @@ ADAPTER: Final = Adapter(
     ("gunicorn",),
     _role,
     is_stopping=_is_stopping,
+    is_impatient=lambda: getattr(getattr(sigterm_owner("gunicorn"), "cfg", None), "reload", False),
     is_worker=lambda: sigterm_owner("gunicorn.workers") is not None,
 )
 

@@ -14,6 +14,7 @@ from typing import Any, Final
 from replikv.process.logs import get_logger
 from replikv.process.main_thread import MainStack
 from replikv.process.servers.adapter import Adapter, Role, sigterm_owner
+from replikv.process.signals import note_interrupt
 
 __all__ = [
     "ADAPTER",
@@ -44,11 +45,21 @@ def _is_stopping() -> bool:
     return should_exit.is_set() if isinstance(should_exit, threading.Event) else should_exit  # an event in a supervisor
 
 
+def _is_impatient(server: object = None) -> bool:
+    server = server or sigterm_owner("uvicorn")
+    return _has_received(signal.SIGINT, server) or getattr(getattr(server, "config", None), "should_reload", False)
+
+
+def _has_received(number: int, server: object) -> bool:
+    return number in getattr(server, "_captured_signals", ())
+
+
 ADAPTER: Final = Adapter(
     ("uvicorn",),
     _role,
     launchers=("fastapi_cli", "uvicorn.main"),
     is_stopping=_is_stopping,
+    is_impatient=_is_impatient,
     is_worker=lambda: sigterm_owner("uvicorn") is not None,
 )
 
@@ -70,7 +81,7 @@ def handles_sigterm() -> bool:
 
 def has_received_sigterm(server: object = None) -> bool:
     """Return whether the running server, or the given one, will raise SIGTERM again."""
-    return signal.SIGTERM in getattr(server or sigterm_owner("uvicorn"), "_captured_signals", ())
+    return _has_received(signal.SIGTERM, server or sigterm_owner("uvicorn"))
 
 
 def delay_sigterm(holder: object, reraise: Callable[[], None]) -> None:
@@ -83,6 +94,8 @@ def delay_sigterm(holder: object, reraise: Callable[[], None]) -> None:
 
     async def shutdown(server: Any, *args: Any, **kwargs: Any) -> None:
         await original(server, *args, **kwargs)
+        if _is_impatient(server):  # the server is gone by the time that the exit functions run
+            note_interrupt()
         if _holders and has_received_sigterm(server):
             server._captured_signals.clear()
             asyncio.get_running_loop().call_soon(reraise)

@@ -58,6 +58,7 @@ ADAPTER: Final = Adapter(
     ("uwsgi",),
     _role,
     is_stopping=lambda: bool(_received),
+    is_impatient=lambda: is_loaded() and any("autoreload" in name.replace("-", "") for name in _server().opt),
     is_worker=lambda: is_loaded() and not _will_fork(),
     before_fork=_before_fork,
 )

@@ -57,7 +57,8 @@ class Job:
     cut_off: CutOff
     timeout_s: float
     retries: int
-    grace_s: float
+    grace_s: float | None
+    """None stands for the default, which depends on why the process stops (``JobHost.grace_for``)."""
     origin: Origin | None
     """What distinguishes the function from others with the same name. None if the application chose the name."""
     redact: Callable[[BaseException | str], str]
@@ -163,15 +164,14 @@ class Job:
     def claimed(self, state: JobState, now: float) -> JobState | None:
         """Return the state for the next run, or None if none is due. Call this once :meth:`due_in_s` has returned 0.
 
-        A manual request is satisfied by whichever run that is.
+        A manual request is satisfied by whichever run that is. It never displaces a retry, even of a paused job.
         """
         is_asked, state = state.asked, dataclasses.replace(state, asked=False)
-        if not state.paused:
-            if self.owes_run(state, now):
-                return self.next_attempt(state)
-            if state.next <= now:
-                following = self.trigger.after(state.next, state.next if self.missed == "all" else now)
-                return self.first_attempt(dataclasses.replace(state, next=following), state.next)
+        if (is_asked or not state.paused) and self.owes_run(state, now):
+            return self.next_attempt(state)
+        if not state.paused and state.next <= now:
+            following = self.trigger.after(state.next, state.next if self.missed == "all" else now)
+            return self.first_attempt(dataclasses.replace(state, next=following), state.next)
         return self.first_attempt(state, now) if is_asked else None
 
     def first_attempt(self, state: JobState, due: float, *, manual: bool = False) -> JobState:

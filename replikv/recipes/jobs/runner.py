@@ -32,7 +32,7 @@ CLEANUP_SHARE: Final = 0.25
 """The least time that an aborted function gets to clean up, as a fraction of ``settings.shutdown_timeout_s``."""
 
 LEASE_POLL_INTERVAL_S: Final = 0.05
-"""How often a run that is in its grace period checks whether its lease was revoked."""
+"""How often a run that is in its grace period checks whether its lease was revoked, or Ctrl-C was pressed."""
 
 ABANDONED_MAX: Final = 10
 """How many timed-out functions of one job may still be running before this process stops running the job."""
@@ -277,15 +277,16 @@ class JobRunner:
             await wait_changed(self._store, keys.candidates, since=since)
 
     async def _wind_down(self, attempt: Attempt) -> None:
-        validity, began = attempt.validity, trio.current_time()
-        with trio.move_on_at(min(began + self.job.grace_s, validity.deadline)):
+        validity, began, host = attempt.validity, trio.current_time(), self._process.cluster.job_host
+        with trio.move_on_at(validity.deadline) as grace:
             while attempt.is_active and (left_s := validity.until_lost_s()):
+                grace.deadline = min(began + host.grace_for(self.job.grace_s), validity.deadline)
                 with trio.move_on_after(min(left_s, LEASE_POLL_INTERVAL_S)):
                     await attempt.wait()
         if attempt.is_active and validity.lease.remaining_s:
             attempt.timed_out, attempt.graceful = validity.is_overdue, True
         attempt.abort()
-        timeout_s = self._process.cluster.job_host.shutdown_timeout_s
+        timeout_s = host.shutdown_timeout_s
         with trio.move_on_at(max(began + timeout_s, trio.current_time() + CLEANUP_SHARE * timeout_s)):
             await attempt.wait()
 

@@ -227,7 +227,7 @@ class JobRecords:
         if before.paused and not is_extra:
             return "ran while paused"
         may_drop = before.outcome == "not begun" and before.attempt == 1 and job.missed == job.cut_off == "skip"
-        if owed and not may_drop and not (before.paused and not claim.manual):
+        if owed and not may_drop:
             return "dropped a run"
         if is_extra:
             return ""
@@ -254,7 +254,7 @@ class JobRecords:
             return "lost count of its attempts"
         if may_be_manual:
             return ""
-        if before.paused:
+        if before.paused and not before.asked:
             return "ran while paused"
         waits = (is_retry or is_crash) and not before.asked
         return "did not back off" if waits and not self._has_passed(1.0 - 2 * SKEW_S) else ""

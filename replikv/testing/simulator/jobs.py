@@ -23,6 +23,8 @@ from replikv.testing.simulator.world import BaseHost, InvariantViolationError, v
 
 __all__ = ["JobError", "Jobs"]
 
+EARLY_DEPARTURE_GRACE_S: Final = 1.4
+"""A grace period in which a pod has time to give up its vote. With the cleanup, it fits into the shutdown timeout."""
 _SLACK_S: Final = 0.01
 
 
@@ -46,7 +48,7 @@ class Jobs:
                 cut_off=random.choice(("skip", "repeat")),
                 timeout_s=random.choice((None, 0.9 * period_s)),
                 retries=random.choice((0, 1, 1, 2)),
-                grace_s=random.choice((0.0, 0.3)),
+                grace_s=random.choice((0.0, EARLY_DEPARTURE_GRACE_S if world.options.disposable else 0.3)),
             )
             for number in range(world.options.jobs)
         ]
