@@ -33,6 +33,7 @@ from replikv.process.stopping import RunStopped, stop_of_thread, stoppable
 from replikv.process.threads import try_in_thread
 from replikv.process.unentered import MustEnter
 from replikv.settings import Settings
+from replikv.store.attempts import check_outside_transaction
 from replikv.store.watches.subscriptions import Relay, WhenNeeded, as_failure, name_of
 
 __all__ = ["Caller", "ThreadBlock", "ThreadCall"]
@@ -105,6 +106,7 @@ class Caller(BaseCaller):
                 " asyncio.to_thread"
             )
         if in_trio():
+            check_outside_transaction()
             raise WrongThreadError(
                 "a replikv.blocking call would block the trio loop running in this thread: import Cluster from"
                 " replikv and await its calls, or make this call in a thread with trio.to_thread.run_sync"

@@ -28,8 +28,11 @@ from replikv.store.txn import Lowering
 __all__ = ["Attempt", "check_outside_transaction", "running", "track_key", "track_scan"]
 
 
-running: Final[dict[int, Attempt]] = {}
-"""The attempt whose function each thread is running. It is nearly always empty, which a read can test very cheaply."""
+running: Final[list[Attempt]] = []
+"""The attempts whose functions are running, at most one per thread.
+
+It is nearly always empty. It is a list because the interpreter tests a list's truth faster than a dict's.
+"""
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=running.clear)  # a new thread can get the ID of one of the parent's
@@ -44,6 +47,7 @@ class Attempt:
         self._keyspace = self.replicator.replica.keyspace
         """The keyspace, which cannot change while the function runs because the function is synchronous."""
         self.revision: Final = self._keyspace.revision
+        self.thread: Final = get_ident()
         self.has_ended = False
         self.writes: Final[dict[str, Put | Delete]] = {}
         self._keys_read: dict[str, int] = {}
@@ -213,7 +217,7 @@ def track_scan(
 
 def check_outside_transaction() -> None:
     """Raise WrongThreadError in a transaction function, which blocks the peer and so cannot wait for it."""
-    if get_ident() in running:
+    if _current() is not None:
         raise WrongThreadError(
             "a transact function cannot wait for the cluster: read and write through its first argument, as in"
             " tx.get(key), tx.put(key, value) or tx.typed(users).put(key, user), and make other calls before or after"
@@ -221,8 +225,16 @@ def check_outside_transaction() -> None:
         )
 
 
+def _current() -> Attempt | None:
+    thread = get_ident()
+    for attempt in running.copy():  # another peer's thread may change the list
+        if attempt.thread == thread:
+            return attempt
+    return None
+
+
 def _attempt_on(replicator: Replicator) -> Attempt | None:
-    attempt = running.get(get_ident())
+    attempt = _current()
     if attempt is not None and attempt.replicator is not replicator:
         raise ConfigurationError(
             "a transact function read the store of a different Cluster, so the transaction would not notice if that"

@@ -74,6 +74,28 @@ def covariant(watch: aio.Watch[TypedChange[Order]]) -> aio.Watch[Change]:
     return watch
 """
 
+TRANSACTIONS = """
+from dataclasses import dataclass
+from typing import Any, assert_type
+
+from FACE import Store, Transaction, TypedEntry, TypedTransaction
+
+@dataclass
+class Quota:
+    used: int
+
+def use(store: Store, tx: Transaction) -> None:
+    quotas = store.typed("quotas/", Quota)
+    assert_type(store.local.get("a"), Any | None)
+    assert_type(quotas.local.get("a"), Quota | None)
+    assert_type(list(quotas.local.items()), list[tuple[str, Quota]])
+    view = assert_type(tx.typed(quotas), TypedTransaction[Quota])
+    assert_type((view["a"], view.get("a"), view.get("a", 0)), tuple[Quota, Quota | None, Quota | int])
+    assert_type((view.entry("a"), list(view.values())), tuple[TypedEntry[Quota], list[Quota]])
+    view.put("a", {"used": 1})  # type: ignore[arg-type]
+    tx.typed(store)  # type: ignore[arg-type]
+"""
+
 RETURNS_IN_BLOCKS = """
 import replikv
 from replikv import aio, blocking
@@ -113,7 +135,7 @@ def test_objects_and_functions_keep_their_types(tmp_path):
     pytest.importorskip("mypy")
     files = {face: tmp_path / f"on_{face[-3:]}.py" for face in ("replikv", "replikv.aio", "replikv.blocking")}
     for face, file in files.items():
-        file.write_text(PROGRAM.replace("FACE", face))
+        file.write_text((PROGRAM + TRANSACTIONS).replace("FACE", face))
     files["both"] = tmp_path / "both.py"
     files["both"].write_text(BOTH_APIS)
     files["returns"] = tmp_path / "returns.py"

@@ -90,6 +90,8 @@ class Schema[T]:
         self._upgrade = dict(upgrade)
         self._value_bytes_max = value_bytes_max
         self._codec, self._has_any = _codec_of(record_class, ignore_unknown, value_bytes_max)
+        self.shape = self._codec if isinstance(self._codec, Shape) else None
+        """The class's shape, or None if its own library converts it."""
 
     def encode(self, key: str, value: T, *, is_written: bool = True) -> dict[str, Any]:
         """Return a value's stored form. Raise SchemaError, or ValueTooLargeError if the value is far too large.

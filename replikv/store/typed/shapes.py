@@ -123,6 +123,14 @@ class Shape(abc.ABC):
             raise MismatchError.of(self.description, plain)
         return self._from_plain(plain)
 
+    def member(self, _plain: Any) -> Shape:
+        """Return the member of a union that decodes some valid data. Any other shape returns itself."""
+        return self
+
+    def part(self, _at: Any) -> Shape:
+        """Return the shape of a container's item, given its key or position in the stored form."""
+        return self
+
     @abc.abstractmethod
     def _accepts(self, value: Any) -> bool:
         """Return whether the object has this type, without checking its items or fields."""
@@ -289,6 +297,10 @@ class UnionShape(Shape):
         self.description = " or ".join(shape.description for shape in shapes)
         self.hashed = all(shape.hashed for shape in shapes)
 
+    def member(self, plain: Any) -> Shape:
+        """Implement :meth:`Shape.member`."""
+        return self._by_kind[type(plain)]
+
     def _accepts(self, value: Any) -> bool:
         return any(shape._accepts(value) for shape in self._shapes)
 
@@ -322,6 +334,10 @@ class ListShape(ContainerShape):
     def __init__(self, item: Shape) -> None:
         self._item = item
         self.description = "list"
+
+    def part(self, _at: Any) -> Shape:
+        """Implement :meth:`Shape.part`."""
+        return self._item
 
     def _accepts(self, value: Any) -> bool:
         return type(value) is list
@@ -367,6 +383,11 @@ class TupleShape(Shape):
         self.description = f"tuple of {len(items)}"
         self.hashed = all(item.hashed for item in items)
 
+    def part(self, at: Any) -> Shape:
+        """Implement :meth:`Shape.part`."""
+        shape: Shape = self._items[at]
+        return shape
+
     def _accepts(self, value: Any) -> bool:
         return type(value) is tuple
 
@@ -398,6 +419,10 @@ class SetShape(ContainerShape):
         self.description = kind.__qualname__
         self.hashed = element.hashed and kind is frozenset
 
+    def part(self, _at: Any) -> Shape:
+        """Implement :meth:`Shape.part`."""
+        return self._element
+
     def _accepts(self, value: Any) -> bool:
         return type(value) is self._kind
 
@@ -427,6 +452,10 @@ class DictShape(ContainerShape):
         self._kind = kind
         self.kinds = frozenset({dict, kind})  # an upgrade may supply the field's own type
         self.description = kind.__qualname__
+
+    def part(self, _at: Any) -> Shape:
+        """Implement :meth:`Shape.part`."""
+        return self._value
 
     def _accepts(self, value: Any) -> bool:
         return type(value) is self._kind
@@ -468,6 +497,10 @@ class RecordShape(Shape):
         self.description = record_class.__qualname__
         self.fields: dict[str, FieldShape] = {}
         """The fields by name. They are filled in after construction, because a class may be recursive."""
+
+    def part(self, at: Any) -> Shape:
+        """Implement :meth:`Shape.part`."""
+        return self.fields[at].shape
 
     def _accepts(self, value: Any) -> bool:
         return type(value) is self._class

@@ -7,6 +7,7 @@ This works on plain data, so it is the same for every kind of class. It compares
 - *new* is the data to write. How it differs from *known* is what the application changed.
 """
 
+import operator
 import sys
 from collections import defaultdict, deque
 from collections.abc import Hashable, Sequence
@@ -15,7 +16,7 @@ from typing import Any
 from replikv.errors import EncodingError, SchemaError
 from replikv.machine.values import encode_value
 from replikv.store.typed.schema import VERSION_ENTRY, Schema
-from replikv.store.typed.shapes import MismatchError
+from replikv.store.typed.shapes import MismatchError, RecordShape, Shape
 
 __all__ = ["with_unknown_fields"]
 
@@ -52,13 +53,13 @@ def with_unknown_fields(schema: Schema[Any], key: str, stored: Any, new: dict[st
         known = schema.encode(key, schema.decode(key, stored), is_written=False)
     except SchemaError:  # the write repairs the record
         return new
-    if stored == known or (unknown := _find(stored, known)) is None:
+    if stored == known or (unknown := _find(stored, known, schema.shape)) is None:
         return new
     try:
         merged: dict[str, Any] = _merge(unknown, known, new, None)
-        if _reads_as(schema, key, merged, new) or not _reads_as(schema, key, new, new):
+        if schema.shape or _reads_as(schema, key, merged, new) or not _reads_as(schema, key, new, new):
             return merged
-        # The class does read some of these names, such as a field's former alias or another spelling of a dict's key.
+        # Without a shape, a name may only seem unknown, like a former alias or another spelling of a dict's key.
         ignored = {name for name in unknown.names() if _reads_as(schema, key, _merge(unknown, known, new, {name}), new)}
         merged = _merge(unknown, known, new, ignored)
     except MismatchError as exc:
@@ -75,11 +76,13 @@ def _reads_as(schema: Schema[Any], key: str, stored: dict[str, Any], plain: dict
         return False
 
 
-def _find(stored: Any, known: Any) -> _Unknown | None:
+def _find(stored: Any, known: Any, shape: Shape | None) -> _Unknown | None:
     """Return what ``stored`` has and ``known`` lacks, or None if there is nothing."""
     fields: dict[Any, Any] = {}
+    shape = shape and shape.member(stored)
     if type(stored) is dict and type(known) is dict:
-        fields = {name: item for name, item in stored.items() if name not in known}
+        if shape is None or isinstance(shape, RecordShape):  # a key that a validator drops from a dict is not a field
+            fields = {name: item for name, item in stored.items() if name not in known}
         pairs = {name: name for name in known if name in stored}
     elif _is_list(stored) and _is_list(known) and any(map(_is_container, stored)):
         # A round trip can reorder a list: a set is sorted by its known fields, and a validator may sort or filter.
@@ -93,7 +96,7 @@ def _find(stored: Any, known: Any) -> _Unknown | None:
     inner = {
         at: found
         for at, source in pairs.items()
-        if _is_container(known[at]) and (found := _find(stored[source], known[at]))
+        if _is_container(known[at]) and (found := _find(stored[source], known[at], shape and shape.part(source)))
     }
     return _Unknown(fields, inner) if fields or inner else None
 
@@ -126,6 +129,8 @@ def _merge(unknown: _Unknown, known: Any, new: Any, names: set[Any] | None) -> A
 
 def _same_items(old: Sequence[Any], new: Sequence[Any], unknown: _Unknown) -> Pairs:
     """Return the new position of each item that is still in a list. Raise MismatchError if that is ambiguous."""
+    if len(old) == len(new) and sum(map(operator.ne, old, new)) <= 1:  # the usual case, and much faster to detect
+        return {at: at for at in unknown.inner}
     pairs = _equal_items([*map(_fingerprint, old)], [*map(_fingerprint, new)])
     gone, added = set(range(len(old))) - pairs.keys(), set(range(len(new))).difference(pairs.values())
     if not added or gone.isdisjoint(unknown.inner):
