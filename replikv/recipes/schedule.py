@@ -266,9 +266,9 @@ class Schedule:
         that is not a failure, but :meth:`Cluster.doctor` shows a notice.
 
         A shutdown, a pause or the loss of the lease ends the run without a grace period: a coroutine is interrupted,
-        and ``run.lost`` is set. A regular function should take a :class:`Run` and check ``run.lost``, because nothing
-        else can stop it. A run stopped by a shutdown or pause counts as done. See ``Settings.cleanup_timeout_s`` for a
-        function that does not stop.
+        and ``run.lost`` is set. A regular function gets :class:`RunStopped` from a wait for an item, a change or a
+        lock, and otherwise has to take a :class:`Run` and check ``run.lost``. A run stopped by a shutdown or pause
+        counts as done. See ``Settings.cleanup_timeout_s`` for a function that does not stop.
 
         A shutdown and :meth:`stop` wait up to ``settings.shutdown_timeout_s`` for the function. If it is still running,
         the next run waits for it, but only until ``ttl_s`` after this process has shut down its cluster.

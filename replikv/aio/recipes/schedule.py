@@ -73,7 +73,7 @@ class Schedule(ScheduleBase):
 
     __slots__ = ()
 
-    def __init__(self, cluster: Cluster, *, ttl_s: float = 5.0, autostart: bool = True) -> None:
+    def __init__(self, cluster: Cluster, *, ttl_s: float = 10.0, autostart: bool = True) -> None:
         made = recipes.Schedule(unwrap(cluster, replikv.Cluster), ttl_s=ttl_s, autostart=autostart)
         super().__init__(cluster, made)
 
@@ -132,9 +132,10 @@ class Schedule(ScheduleBase):
                 process stops running the job until one of them exits.
             retries: How many more times to try a run that raises an exception or times out. The delay starts at about a
                 second and doubles each time. It is capped at the job's interval or ten minutes, whichever is shorter.
-            grace_s: How many seconds a shutdown waits for a run in progress before aborting it. Defaults to
-                ``settings.shutdown_timeout_s``. The run can use the cluster as usual in the meantime. An aborted
-                function that does not stop promptly keeps its lease until the lease expires.
+            grace_s: How many seconds a shutdown waits for a run in progress before aborting it. The default is 20, or
+                ``settings.shutdown_timeout_s`` if that is longer. After Ctrl-C, and under a reloader or a development
+                server, the default is ``settings.shutdown_timeout_s``. The run can use the cluster as usual in the
+                meantime. An aborted function that does not stop promptly keeps its lease until the lease expires.
 
         Raises:
             ConfigurationError: An argument is invalid, or the function cannot be used as a job.
@@ -214,9 +215,9 @@ class Schedule(ScheduleBase):
         that is not a failure, but :meth:`Cluster.doctor` shows a notice.
 
         A shutdown, a pause or the loss of the lease ends the run without a grace period: a coroutine is interrupted,
-        and ``run.lost`` is set. A regular function should take a :class:`Run` and check ``run.lost``, because nothing
-        else can stop it. A run stopped by a shutdown or pause counts as done. See ``Settings.cleanup_timeout_s`` for a
-        function that does not stop.
+        and ``run.lost`` is set. A regular function gets :class:`RunStopped` from a wait for an item, a change or a
+        lock, and otherwise has to take a :class:`Run` and check ``run.lost``. A run stopped by a shutdown or pause
+        counts as done. See ``Settings.cleanup_timeout_s`` for a function that does not stop.
 
         A shutdown and :meth:`stop` wait up to ``settings.shutdown_timeout_s`` for the function. If it is still running,
         the next run waits for it, but only until ``ttl_s`` after this process has shut down its cluster.
