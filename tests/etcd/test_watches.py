@@ -5,8 +5,10 @@ import trio
 from gateways import Client, connected
 from grpc_client import GrpcClient
 from support.clusters import running
+from support.polling import until
+from support.workers import starter
 
-from replikv import Cluster, Settings
+from replikv import Cluster, MemoryNetwork, Settings
 from replikv.etcd import watches
 from replikv.etcd.grpc import GrpcError
 from replikv.etcd.rpc import EventType, FilterType
@@ -200,6 +202,21 @@ async def test_a_slow_client_misses_nothing(autojump_clock):
         await client.client.flush()
         numbers = [int(event.kv.value.split()[0]) for event in await stream.events(5000)]
         assert list(range(5000)) == numbers
+
+
+async def test_a_new_stream_that_requires_a_leader_waits_briefly_for_the_hosts_peer(
+    autojump_clock, tmp_path, monkeypatch, nursery
+):
+    """Etcdctl reopens its watch at that moment if the worker that ran the peer also served the gateway."""
+    worker = await starter(tmp_path, monkeypatch, nursery, network := MemoryNetwork())("single")
+    async with connected(worker) as client:
+        await worker.store.put("a", "1")
+        network.isolate("single")
+        await until(lambda: worker.status().leader is None)
+        stream = await client.watch(hasleader="true")
+        await trio.sleep(0.5)
+        network.heal()
+        assert (await stream.create(b"a")).created
 
 
 async def test_a_stream_that_requires_a_leader_fails_without_one(autojump_clock):
