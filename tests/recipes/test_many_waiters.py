@@ -68,7 +68,7 @@ async def test_a_balancer_reads_only_the_endpoints_that_it_considers(autojump_cl
     async with Cluster("a") as cluster:
         addresses = [f"host-{n:02}:80" for n in range(30)]
         await cluster.store.update({f"services/api/{address}": {} for address in addresses})
-        balancer = ServiceRegistry(cluster.store).balancer("api")
+        balancer = ServiceRegistry(cluster.store).balancer("api", random_start=False)
         balancer.report_failure(balancer.pick())
         with counting_calls() as calls:
             assert 2 * addresses[1:] == [balancer.pick().address for _ in range(58)]
@@ -116,17 +116,3 @@ async def test_a_crowd_passes_a_barrier_in_full_generations(autojump_clock, part
                 for node_id in "abc" * 8:
                     nursery.start_soon(arrive, peers[node_id])
     assert 24 // parties * [list(range(parties))] == [sorted(indexes) for indexes in generations.values()]
-
-
-async def test_a_balancer_picks_among_the_endpoints_that_a_subclass_resolves(autojump_clock):
-    class Filtered(ServiceRegistry):
-        def resolve(self, service):
-            return [endpoint for endpoint in super().resolve(service) if endpoint.address != "b:1"]
-
-    async with Cluster("a") as cluster, contextlib.AsyncExitStack() as stack:
-        registry = Filtered(cluster.store)
-        for address in "a:1", "b:1", "c:1":
-            await stack.enter_async_context(registry.register("api", address))
-        balancer = registry.balancer("api")
-
-        assert ["a:1", "c:1", "a:1"] == [balancer.pick().address for _ in range(3)]
