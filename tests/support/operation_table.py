@@ -58,6 +58,7 @@ READ = kind(no_quorum=UNAVAILABLE, stalled=UNAVAILABLE)
 WRITE = kind(no_quorum=UNAVAILABLE, partitioned=UNAVAILABLE | UNKNOWN, stalled=UNAVAILABLE)
 WAIT = kind(no_quorum=WAITS, stalled=WAITS)
 ACQUIRE = kind(no_quorum=UNAVAILABLE, partitioned=UNAVAILABLE | UNKNOWN, stalled=WAITS, shutting_down=CLOSED)
+REGISTER = kind(stalled=WAITS, shutting_down=CLOSED)
 CAMPAIGN = kind(no_quorum=WAITS, stalled=WAITS, shutting_down=CLOSED)
 PROBE = PLAIN | {"forked": CLOSED}
 CONFIGURE = PLAIN | {"stalled": UNAVAILABLE}
@@ -298,7 +299,8 @@ ROWS = [
     Row("Queue.discard", WRITE, 1, gives=False),
     *attributes("Delivery", item="item", number=1, count=1, fence=Compare, acknowledged=False, lost="LostEvent"),
     Row("Delivery.acknowledge", WRITE),
-    Row("ServiceRegistry.register", ACQUIRE, "own", "host:81", enter=True, gives="Registration"),
+    Row("ServiceRegistry.register", REGISTER, "own", "host:81", enter=True, gives="Registration"),
+    Row("ServiceRegistry.register", ACQUIRE, "own", "host:81", wait=True, enter=True, gives="Registration"),
     Row("ServiceRegistry.register", WATCH, "own", "host:81", wait=False, enter=True, gives="Registration"),
     Row("ServiceRegistry.drain", READ, "own", "host:82", gives=False),
     Row("ServiceRegistry.resume", WRITE, "own", "host:82", gives=False),
