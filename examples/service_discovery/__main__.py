@@ -34,7 +34,7 @@ def call(address: str) -> str:
 async def main() -> None:
     async with Cluster("client", address=CLIENT) as cluster, trio.open_nursery() as nursery:
         registry = ServiceRegistry(cluster.store)
-        greeter = registry.balancer("greeter", failures=grpc.RpcError)
+        greeter = registry.balancer("greeter")
 
         async def start(name: str) -> trio.Process:
             program = str(Path(__file__).with_name("server.py"))

@@ -41,7 +41,7 @@ async def main(name: str, address: str, peer_address: str, join: str) -> None:
     with serving(name, address), stop_on_signal():
         async with (
             Cluster(name, address=peer_address, join=[join]) as cluster,
-            ServiceRegistry(cluster.store, ttl_s=5).register("greeter", address, metadata=endpoint, wait=False),
+            ServiceRegistry(cluster.store, ttl_s=5).register("greeter", address, metadata=endpoint),
         ):
             await trio.sleep_forever()
 

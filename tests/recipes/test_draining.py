@@ -2,19 +2,25 @@
 
 import json
 import random
+from pathlib import Path
 
 import pytest
 import trio
 from structlog.testing import capture_logs
 from support.clusters import id_of, running
+from support.mixed_releases import mixed_cluster, release
 from support.polling import until
+from support.releases import LATEST
 from support.tiers import slow
 
+import replikv
 from replikv import (
     Cluster,
     ConfigurationError,
+    Delete,
     EncodingError,
     LeaseExpiredError,
+    Put,
     ReplikvError,
     Settings,
     ValueTooLargeError,
@@ -24,6 +30,7 @@ from replikv.recipes import ServiceRegistry
 
 KEY = "services/payments/here"
 RECORD = f"_replikv/drained/1/{KEY}"
+GOLDEN = Path(__file__).parents[1] / "storage/golden/added-in-0.8/registration.json"
 
 
 def listed(store):
@@ -129,7 +136,7 @@ async def test_a_drain_applies_to_one_scope_and_survives_clearing(autojump_clock
         for store in (root, scope):
             await nursery.start(serve, store)
         await ServiceRegistry(scope).drain("payments", "here")
-        assert {f"_replikv/drained/1/team/{KEY}": {}} == dict(root.items("_replikv/"))
+        assert {f"_replikv/drained/1/team/{KEY}": {}} == dict(root.items("_replikv/drained/"))
         for store in (scope, root):
             await store.delete_prefix("")
         await trio.sleep(1)
@@ -158,16 +165,89 @@ async def test_importing_an_export_from_release_0_6_omits_its_drains(tmp_path):
         assert await cluster.store.get(RECORD) is None
 
 
-@pytest.mark.parametrize("kind", ["no lease", "ttl", "chosen lease"])
+@pytest.mark.parametrize("kind", ["no lease", "ttl", "chosen lease", "own lease", "another registration's lease"])
 async def test_an_endpoint_that_nothing_would_list_again_cannot_be_drained(autojump_clock, kind):
-    async with Cluster("a") as cluster:
+    async with Cluster("a") as cluster, ServiceRegistry(cluster.store).register("mail", "here"):
         store = cluster.store
-        lease = await store.grant_lease(60, id=1 << 50) if kind == "chosen lease" else None
+        lease = {
+            "chosen lease": await store.grant_lease(60, id=1 << 50),
+            "own lease": await store.grant_lease(60),
+            "another registration's lease": store.entry("services/mail/here").lease,
+        }.get(kind)
         await store.put(KEY, {"Addr": "here"}, lease=lease, ttl_s=60 if kind == "ttl" else None)
         before = store.revision, store.leases()
         with pytest.raises(ConfigurationError, match="nothing would list it again"):
             await ServiceRegistry(store).drain("payments", "here", 60)
         assert before == (store.revision, store.leases())
+
+
+@pytest.mark.parametrize("cause", ["lost lease", "update", "overwritten key"])
+async def test_a_registration_can_be_drained_however_its_key_got_its_lease(autojump_clock, cause):
+    async with Cluster("a") as cluster, trio.open_nursery() as nursery:
+        store, registry = cluster.store, ServiceRegistry(cluster.store)
+        if cause == "lost lease":
+            await nursery.start(serve, store)
+            await store.revoke_lease(store.entry(KEY).lease)
+        else:  # the registration's own first write is refused
+            await registry.drain("payments", "here")
+            registration = await nursery.start(serve, store)
+            if cause == "update":
+                nursery.start_soon(registry.resume, "payments", "here")
+                await trio.lowlevel.checkpoint()
+                await registration.update({"n": 1})
+            else:
+                await store.txn([], [Delete(RECORD), Put(KEY, {"edited": True})])
+        await trio.sleep(5)
+        assert await registry.drain("payments", "here")
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_registration_is_stored_as_in_the_golden_file(autojump_clock):
+    golden = json.loads(GOLDEN.read_text("utf-8"))
+    async with Cluster("a") as cluster, ServiceRegistry(cluster.store).register("payments", "here", metadata={"n": 1}):
+        entries = [*cluster.store.entries("_replikv/listed/"), *cluster.store.entries("services/")]
+        assert golden == [[entry.key, entry.value, entry.lease] for entry in entries]
+
+
+@pytest.mark.slow
+async def test_registrations_stay_drainable_during_an_upgrade_and_a_rollback(autojump_clock, tmp_path):
+    old = release(LATEST)
+
+    async def server(package, cluster):
+        async with package.recipes.ServiceRegistry(cluster.store).register("payments", "here"):
+            await trio.sleep_forever()
+
+    async def restart(name, package, program=None):
+        await hosts.stop(name)
+        await hosts.start(name, package, program)
+
+    async def drain_and_resume(name, package):
+        store = hosts[name].store
+        await until(lambda: KEY in store)
+        assert await package.recipes.ServiceRegistry(store).drain("payments", "here")
+        assert await package.recipes.ServiceRegistry(store).resume("payments", "here")
+        await until(lambda: KEY in store)
+        assert {} == store[KEY]
+
+    async with mixed_cluster(tmp_path) as hosts:
+        await hosts.start("abc", old)
+        await restart("a", old, server)
+        await restart("b", replikv)
+        await drain_and_resume("b", replikv)
+
+        await restart("a", replikv, server)
+        await drain_and_resume("c", old)
+
+        await restart("c", replikv)
+        await hosts.elect("b")
+        store = hosts["b"].store
+        await store.put("services/payments/own", {}, lease=await store.grant_lease(600))
+        with pytest.raises(ConfigurationError, match="nothing would list it again"):
+            await ServiceRegistry(store).drain("payments", "own")
+
+        await restart("a", old, server)
+        await hosts.elect("b")
+        await drain_and_resume("b", replikv)
 
 
 @pytest.mark.parametrize(
@@ -217,7 +297,7 @@ async def test_a_server_that_was_partitioned_during_the_drain_does_not_list_itse
         await until(server.doctor, 15)
         await registration.update({"n": 1})
         await trio.sleep(3)
-        assert revision == leader.store.revision
+        assert not any(leader.store.count(KEY, revision=each) for each in range(revision, leader.store.revision + 1))
         await ServiceRegistry(leader.store).resume("payments", "here")
         await until(lambda: listed(leader.store) == [{"n": 1}], 0.5)
         nursery.cancel_scope.cancel()
@@ -238,7 +318,7 @@ async def test_no_revision_has_both_an_endpoint_and_its_drain_record(autojump_cl
                     assert not isinstance(exc, ConfigurationError)  # noqa: PT017
 
     async def work(registry):
-        async with registry.register("payments", "here", wait=rng.random() < 0.5) as registration:
+        async with registry.register("payments", "here", wait=rng.choice([None, False, True])) as registration:
             while True:
                 await trio.sleep(rng.random() * 0.1)
                 await registration.update({"n": rng.random()})

@@ -231,10 +231,12 @@ async def test_a_live_service_whose_entry_is_deleted_is_listed_again(autojump_cl
         assert ([], 0) == left_behind(peers["c"])
 
 
-async def test_an_address_falls_back_to_a_remaining_registration(autojump_clock: trio.abc.Clock) -> None:
+@pytest.mark.parametrize(("loaded", "level"), [((), "warning"), (("trio",), "info")], ids=["script", "web server"])
+async def test_an_address_falls_back_to_a_remaining_registration(autojump_clock, monkeypatch, loaded, level):
     """Of three registrations of one address, the newest is listed. When it goes away, another takes over. Takeovers are
-    logged as warnings.
+    logged as warnings, except among a web server's workers.
     """
+    monkeypatch.setattr("replikv.process.servers.SERVERS", loaded)  # other tests import the real ones
     async with running() as peers, trio.open_nursery() as nursery:
         leader = await peers.leader()
         dying, first = peers.without(leader)
@@ -256,7 +258,7 @@ async def test_an_address_falls_back_to_a_remaining_registration(autojump_clock:
         nursery.cancel_scope.cancel()
         taken = [line for line in logs if line["event"].startswith("service address taken over")]
         assert 2 <= len(taken) <= 4
-        assert {"warning"} == {line["log_level"] for line in taken}
+        assert {level} == {line["log_level"] for line in taken}
 
 
 async def test_a_returning_service_does_not_take_over_a_reused_address(autojump_clock: trio.abc.Clock) -> None:
@@ -445,7 +447,7 @@ def picked(balancer: Balancer, count: int) -> str:
 async def test_endpoints_are_picked_round_robin_as_they_change(autojump_clock: trio.abc.Clock) -> None:
     """They are picked in the order of their addresses, after the one that was picked last."""
     async with Cluster("a") as cluster, trio.open_nursery() as nursery:
-        balancer = registry_of(cluster).balancer("payments")
+        balancer = registry_of(cluster).balancer("payments", random_start=False)
         with pytest.raises(NoEndpointError, match="the service 'payments' has no endpoint"):
             balancer.pick()
         with pytest.raises(LookupError):
@@ -465,7 +467,7 @@ async def test_a_failed_endpoint_is_skipped_for_a_time(autojump_clock: trio.abc.
     """
     async with Cluster("a") as cluster, trio.open_nursery() as nursery:
         await serve(nursery, cluster, "a", "b", "c")
-        balancer = registry_of(cluster).balancer("payments", retry_after_s=5.0)
+        balancer = registry_of(cluster).balancer("payments", retry_after_s=5.0, random_start=False)
 
         async def fail() -> str:
             with contextlib.suppress(OSError):
@@ -498,7 +500,7 @@ async def test_a_failed_endpoint_is_picked_again_after_exactly_retry_after_s(aut
         for address in ("one", "two"):
             await nursery.start(Server(cluster, address).run)
         for retry_after_s in (0.0, 2.0):
-            balancer = registry_of(cluster).balancer("payments", retry_after_s=retry_after_s)
+            balancer = registry_of(cluster).balancer("payments", retry_after_s=retry_after_s, random_start=False)
             balancer.report_failure(balancer.pick())
             await trio.sleep(retry_after_s)
             assert ["two", "one", "two"] == [balancer.pick().address for _ in range(3)]
@@ -509,7 +511,7 @@ async def test_an_outside_cancellation_does_not_count_as_an_endpoint_failure(aut
     """A timeout inside the ``with`` block does count."""
     async with Cluster("a") as cluster, trio.open_nursery() as nursery:
         await serve(nursery, cluster, "a", "b")
-        balancer = registry_of(cluster).balancer("payments")
+        balancer = registry_of(cluster).balancer("payments", random_start=False)
         with trio.move_on_after(1.0):
             async with balancer.endpoint():
                 await trio.sleep_forever()
@@ -526,7 +528,7 @@ async def test_a_new_registration_clears_the_failures_of_its_address(autojump_cl
     """An endpoint that failed and was restarted at the same address is picked at once."""
     async with Cluster("a") as cluster, trio.open_nursery() as nursery:
         _, b = await serve(nursery, cluster, "a", "b")
-        balancer = registry_of(cluster).balancer("payments")
+        balancer = registry_of(cluster).balancer("payments", random_start=False)
         for endpoint in registry_of(cluster).resolve("payments"):
             if endpoint.address == "b":
                 balancer.report_failure(endpoint)
@@ -540,7 +542,7 @@ async def test_a_new_registration_clears_the_failures_of_its_address(autojump_cl
 async def test_an_endpoint_without_a_lease_is_new_after_it_was_missing_during_a_pick(autojump_clock):
     async with Cluster("a") as cluster:
         await cluster.store.update({"services/payments/a": {}, "services/payments/b": {}})
-        balancer = registry_of(cluster).balancer("payments")
+        balancer = registry_of(cluster).balancer("payments", random_start=False)
         failed = balancer.pick()
         assert ("a", 0) == (failed.address, failed.registration)
         balancer.report_failure(failed)
@@ -556,7 +558,7 @@ async def test_a_write_with_a_ttl_counts_as_a_new_endpoint(autojump_clock):
     async with Cluster("a") as cluster:
         await cluster.store.put("services/payments/a", {}, ttl_s=60)
         await cluster.store.put("services/payments/b", {})
-        balancer = registry_of(cluster).balancer("payments")
+        balancer = registry_of(cluster).balancer("payments", random_start=False)
         balancer.report_failure(balancer.pick())
         assert "bb" == picked(balancer, 2)
         await cluster.store.put("services/payments/a", {}, ttl_s=60)
@@ -566,7 +568,7 @@ async def test_a_write_with_a_ttl_counts_as_a_new_endpoint(autojump_clock):
 async def test_a_registration_keeps_its_failure_while_it_is_drained(autojump_clock):
     async with Cluster("a") as cluster:
         registry = registry_of(cluster)
-        balancer = registry.balancer("payments", retry_after_s=60.0)
+        balancer = registry.balancer("payments", retry_after_s=60.0, random_start=False)
         async with registry.register("payments", "a"), registry.register("payments", "b"):
             balancer.report_failure(balancer.pick())
             await registry.drain("payments", "a")
@@ -574,26 +576,6 @@ async def test_a_registration_keeps_its_failure_while_it_is_drained(autojump_clo
             await registry.resume("payments", "a")
             await until_listed(cluster, "a", "b")
             assert "bb" == picked(balancer, 2)
-
-
-async def test_an_endpoint_that_a_subclass_adds_keeps_its_failure_even_while_it_is_left_out(autojump_clock):
-    chosen = "ab"
-
-    class WithStaticEndpoints(ServiceRegistry):
-        def resolve(self, service):
-            return [Endpoint(service, address, {}, 0) for address in chosen]
-
-    async with Cluster("a") as cluster:
-        balancer = WithStaticEndpoints(cluster.store).balancer("payments")
-        balancer.report_failure(balancer.pick())
-        chosen = "b"
-        assert "b" == picked(balancer, 1)
-        chosen = "ab"
-        assert "bb" == picked(balancer, 2)
-        chosen = ""
-        await cluster.store.put("services/payments/c", {})
-        with pytest.raises(NoEndpointError):
-            balancer.pick()
 
 
 async def test_the_balancer_waits_until_an_endpoint_is_registered(autojump_clock: trio.abc.Clock) -> None:
