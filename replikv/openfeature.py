@@ -46,8 +46,9 @@ class ReplikvProvider(AbstractProvider):
     works from any thread. If you ask for a type other than a string, stored text is parsed as JSON. The evaluation
     context is ignored.
 
-    If the key is missing or has the wrong type, or the cluster is not running, you get your default value with an error
-    code.
+    If the key is missing and this process has bound it as a live setting, the flag has the field's value, unless that
+    is None or a secret. For any other missing key, for a value of the wrong type, or if the cluster is not running, you
+    get your default value with an error code.
 
     You can set the provider at import time, because it neither starts the cluster nor waits for it. Its status is READY
     while the cluster is running in this process, even without a quorum. A cluster that starts on first use also counts
@@ -212,11 +213,13 @@ class ReplikvProvider(AbstractProvider):
         return self._resolve(flag_key, default_value, dict, list)
 
     def _resolve(self, flag: str, default: Any, *kinds: type) -> FlagResolutionDetails[Any]:
-        key = self._prefix + flag
+        key, reason = self._prefix + flag, Reason.STATIC
         try:
             value = self._cluster.store[key]
         except KeyError:
-            return _failed(default, ErrorCode.FLAG_NOT_FOUND, f"there is no key {key}")
+            if (value := self._lifecycle.registrations.bindings.plain_value(key)) is None:
+                return _failed(default, ErrorCode.FLAG_NOT_FOUND, f"there is no key {key}")
+            reason = Reason.DEFAULT
         except (ReplikvError, OSError) as exc:
             self._failed_to_start = True
             self._report_status()
@@ -228,7 +231,7 @@ class ReplikvProvider(AbstractProvider):
                 value = float(value)
         if type(value) not in kinds:
             return _failed(default, ErrorCode.TYPE_MISMATCH, f"{key} is not of type {kinds[0].__name__}")
-        return FlagResolutionDetails(value, reason=Reason.STATIC)
+        return FlagResolutionDetails(value, reason=reason)
 
     # -- events --------------------------------------------------------------------------------------------------------
 

@@ -5,8 +5,8 @@ built. The records refer to the values instead of copying them. A field that nob
 by identity, whatever its size, and a list or dict that is modified in place goes unnoticed. Only the first 1,000 items
 of an assigned one are compared.
 
-An assignment inside a nested object can be lost when another of its fields changes, and return when all of its keys are
-deleted.
+A write to a field's key undoes an assignment (``EffectiveValues.undo_assignments``). An assignment inside a nested
+object can also be lost when another of its fields changes, and return when that field's key is deleted.
 """
 
 import contextlib
@@ -15,9 +15,9 @@ from collections.abc import Container, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 from replikv.introspection.fields import MISSING, fields_of, library_of
-from replikv.live_settings.objects import COPY_DEPTH_MAX, attributes_of
+from replikv.live_settings.objects import COPY_DEPTH_MAX, attributes_of, same
 
-__all__ = ["Expected", "assigned_fields", "expected_of", "literal_of"]
+__all__ = ["Expected", "assigned_fields", "expected_of", "is_assigned", "literal_of", "unassigned_value"]
 
 COMPARED_ITEMS_MAX: Final = 1000
 """How many items of an assigned value are compared. This takes about a millisecond, often in the peer's event loop."""
@@ -50,6 +50,28 @@ def assigned_fields(
                 yield (name,), value
         elif id(value) not in skipped:
             yield from (((name, *path), item) for path, item in assigned_fields(value, one.fields, skipped))
+
+
+def is_assigned(settings: object, expected: Mapping[str, Expected], path: tuple[str, ...]) -> bool:
+    """Return whether the application has assigned to the field at a path, or to one above or below it."""
+    for name in path[:1] or expected:
+        if (one := expected.get(name)) is None:
+            continue
+        value = getattr(settings, name, MISSING)
+        if one.fields is None or type(value) is not type(one.value):
+            if not same(value, one.value):
+                return True
+        elif is_assigned(value, one.fields, path[1:]):
+            return True
+    return False
+
+
+def unassigned_value(settings: object, expected: Mapping[str, Expected] | None, path: tuple[str, ...]) -> Any:
+    """Return the value that the binding gave to the field at a path, or None if there is no such field."""
+    for name in path:
+        one = (expected or {}).get(name)
+        settings, expected = one or (getattr(settings, name, None), None)
+    return settings
 
 
 def literal_of(value: Any) -> str:

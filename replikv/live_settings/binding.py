@@ -4,7 +4,7 @@ import contextlib
 import difflib
 import os
 import types
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -22,7 +22,7 @@ from replikv.introspection.fields import (
     library_of,
     types_in,
 )
-from replikv.live_settings.assignments import assigned_fields, literal_of
+from replikv.live_settings.assignments import assigned_fields, is_assigned, literal_of
 from replikv.live_settings.attribution import current_attribution
 from replikv.live_settings.caches import guard_caches
 from replikv.live_settings.collected import BoundSecrets
@@ -138,6 +138,8 @@ class Binding:
         self.sequence = 0
         """A sequence lock that advances with every update. It is odd while the object may not match ``_shown``."""
         self._assignments: list[str] = []
+        # The attributes that the next update copies even if they are the same in both versions.
+        self._to_restore: set[str] = set()
         # The values that tests have overridden, outermost first.
         self._overrides: list[dict[str, Any]] = []
 
@@ -353,6 +355,31 @@ class Binding:
         with contextlib.suppress(SchemaError):  # the new values conflict with an override, so they have to wait
             self._update()
 
+    def without_assignments(
+        self, made: Version, written: Collection[str], unchanged: Container[str], bound: Container[int]
+    ) -> Version:
+        """Return ``made`` without what the application has done to the written keys' fields, for :meth:`show`.
+
+        Versions share their nested objects, lists and dicts with the application, so the affected ones are built again.
+        That is due anyway if the key's value has changed. Nested objects with an ID in ``bound`` are not modified.
+        """
+        paths, assigned = [], False
+        for key in written:
+            if is_assigned(self.settings, self._shown.expected, path := self.paths[key]):
+                paths.append(path)
+                assigned = True
+            elif key in unchanged and isinstance(self.value_at(path), list | dict | set):  # as after ``+=``
+                paths.append(path)
+        for key in written:
+            self._template.restore(self.paths[key], bound)
+        with contextlib.suppress(Exception, SystemExit):  # the class no longer accepts a value that is in effect
+            fresh = self._template.remake(made, paths) if paths else made
+            if assigned or not all(same(self.value_at(path, fresh.settings), self.value_at(path)) for path in paths):
+                made, assigned = fresh, True
+        if assigned:
+            self._to_restore |= made.trace.affected_by({path[0] for path in paths})
+        return made
+
     def value_at(self, path: tuple[str, ...], settings: object = None) -> Any:
         """Return the value at an attribute path of the application's object or of ``settings``, or None."""
         value = self.settings if settings is None else settings
@@ -408,13 +435,14 @@ class Binding:
                 reason = self._without_secrets(exc.reason, revealed)
                 value = self.masked(self.prefix + key, values.get(key))
                 raise SchemaError(f"{field or ', '.join(values)}: {reason}", key, field, value) from None
-        if made is self._shown:
+        if made is self._shown and not self._to_restore:
             return
         # Leave the other attributes alone, because the application may have assigned to them.
         shown, wanted = attributes_of(self._shown.settings), attributes_of(made.settings)
         names = {name for name in {*shown, *wanted} if wanted.get(name, MISSING) is not shown.get(name, MISSING)}
         before = self._shown.inputs
         names |= {n for n in wanted.keys() - names if not same(before.get(n, MISSING), made.inputs.get(n, MISSING))}
+        names, self._to_restore = names | self._to_restore, set()
         self.collected.before_update(made.settings)
         self.sequence += 1
         try:
@@ -437,7 +465,7 @@ class Binding:
                 literal = literal_of(value if self.paths[key] == path and not self.is_hidden(key) else MISSING)
                 found[key] = (
                     f"{key}: {self.name}.{'.'.join(path)} was assigned in process {os.getpid()}, which changes no other"
-                    f" process: use cluster.store.put({key!r}, {literal}) instead, or restart the process to undo it"
+                    f" process: use cluster.store.put({key!r}, {literal}) instead, which replaces the assigned value"
                 )
         if sequence == self.sequence and sequence % 2 == 0:
             self._assignments = list(found.values())

@@ -7,7 +7,7 @@ validators run inside that iteration.
 
 import contextlib
 import itertools
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -21,11 +21,14 @@ from replikv.live_settings.copies import LastValidCopies
 from replikv.live_settings.effective import EffectiveValues
 from replikv.live_settings.findings import Finding, unknown_key, value_findings
 from replikv.live_settings.index import BindingIndex
+from replikv.live_settings.listing import displayed
 from replikv.live_settings.recorder import Recorder
+from replikv.live_settings.rewriting import Rewriter
 from replikv.live_settings.secrecy import Secrecy, SecrecyScan, secrecy_of
 from replikv.live_settings.upkeep import SecrecyUpkeep
 from replikv.live_settings.writes import branches_of, writes_of
 from replikv.machine.commands import Operation
+from replikv.machine.envelope import CommandKind
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.reserved_keys import LAST_VALID_PREFIX, RESERVED_PREFIX
 from replikv.machine.txn import RawTxn
@@ -151,23 +154,28 @@ class Bindings:
                 replicator.check_open()
                 replicator.check_thread()
                 branches = [*filter(None, writes_of(payload, replicator.replica.keyspace, self._index.fields_in))]
-                for writes in branches:
-                    self.check(writes)
-                if prefixes := upkeep.undeclared(key for writes in branches for key in writes):
-                    return declare_first(prefixes, kind, payload, deadline, origin())
-                if len(branches) == 1 and deadline is None:
-                    return recorder.propose(payload, branches[0], self._index.fields_among(branches[0]), origin())
-            elif origin() is None and not (bindings and payload[0] in _DELETING_RANGES):
+                return rewriter.propose(payload, branches, deadline)
+            if origin() is None and not (bindings and payload[0] in _DELETING_RANGES):
                 return propose(kind, payload, deadline)
             return recorder.attribute(partial(propose, kind, payload, deadline), payload, origin())
 
+        def send(branches: Sequence[Values], payload: bytes, deadline: float | None) -> Awaitable[bytes]:
+            for writes in branches:
+                self.check(writes)
+            if prefixes := upkeep.undeclared(key for writes in branches for key in writes):
+                return declare_first(prefixes, payload, deadline, origin())
+            if len(branches) == 1 and deadline is None:
+                return recorder.propose(payload, branches[0], self._index.fields_among(branches[0]), origin())
+            return recorder.attribute(partial(propose, CommandKind.MAP, payload, deadline), payload, origin())
+
         async def declare_first(
-            prefixes: list[str], kind: int, payload: bytes, deadline: float | None, author: Attribution | None
+            prefixes: list[str], payload: bytes, deadline: float | None, author: Attribution | None
         ) -> bytes:
             deadline = deadline or trio.current_time() + replicator.settings.request_timeout_s
             await upkeep.declare(prefixes, deadline)
-            return await recorder.attribute(partial(propose, kind, payload, deadline), payload, author)
+            return await recorder.attribute(partial(propose, CommandKind.MAP, payload, deadline), payload, author)
 
+        rewriter = Rewriter(replicator, self._index.fields, self.with_field, self.secrecy, send)
         return checked
 
     def may_concern(self, payload: bytes) -> bool:
@@ -193,6 +201,13 @@ class Bindings:
     def above(self, key: str) -> list[Binding]:
         """Return the bindings whose prefix the key starts with. This method is thread-safe."""
         return self._index.above(key)
+
+    def plain_value(self, key: str) -> Any:
+        """Return a live field's value as plain data, or None if it is a secret or does not exist. Thread-safe."""
+        binding = next(iter(self._index.with_field(key)), None)
+        if binding is None or binding.hides(key):
+            return None
+        return displayed(binding.value_at(binding.paths[key]), is_masked=False)
 
     def with_field(self, key: str) -> list[EffectiveValues]:
         """Return the current values of the bindings with this field. Raise SchemaError if the key is misspelled."""
@@ -348,7 +363,9 @@ class Bindings:
             if binding not in self._effective_values:
                 self._effective_values[binding] = EffectiveValues(binding)
             effective = self._effective_values[binding]
-            if self._owner is not None and binding in self._owner._effective_values:
+            if self._owner is None:
+                effective.undo_assignments(keyspace, self._index.by_object_id)
+            elif binding in self._owner._effective_values:
                 effective.resume_from(self._owner._effective_values[binding])
             effective.read(keyspace)
             self._mask_former_secrets(effective)

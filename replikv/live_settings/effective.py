@@ -2,7 +2,7 @@
 
 import contextlib
 import sys
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from typing import Any, Final
 
 from replikv.errors import EncodingError, SchemaError
@@ -38,6 +38,8 @@ class EffectiveValues:
         self._used: StoredValues = {}
         # The record of each key at the previous read. The changes up to that one have been replayed already.
         self._records: dict[str, Record | None] = {}
+        # The revision of each key's latest put or deletion at the previous call of ``undo_assignments``.
+        self._written_at: dict[str, int] = {}
         # The result of ``_copies_of_deleted`` at the previous read.
         self._copies: StoredValues = {}
         # During a read, the changes that the class has rejected on top of the values now in effect.
@@ -51,6 +53,20 @@ class EffectiveValues:
         """Start from the values that are in effect on another replica, so that they are not validated again."""
         self._used, self.made = other._used, other.made
         self._stored, self._records = other._stored, other._records
+
+    def undo_assignments(self, keyspace: Keyspace, bound: Container[int]) -> None:
+        """Make the writes since the previous call override the application's assignments. Call this before a read.
+
+        A write is recognized by its revision, because its value may be the same, and a snapshot lists no changes.
+        """
+        earlier = self._written_at
+        self._written_at = now = {
+            key: mod_revision_of(one) for key in self.binding.paths for one in keyspace.versions(key, 1)
+        }
+        written = [key for key, revision in now.items() if revision != earlier.get(key)]
+        written += [key for key in earlier.keys() - now.keys() if self._stored[key]]  # its deletion has been compacted
+        unchanged = {key for key in written if (one := self._used.get(key)) and one.data == keyspace.get_value(key)}
+        self.made = self.binding.without_assignments(self.made, written, unchanged, bound)
 
     def read(self, keyspace: Keyspace) -> None:
         """Load the replica's values, skipping any that are invalid."""

@@ -23,10 +23,11 @@ This happens with:
 
 import contextlib
 import datetime
+import functools
 import numbers
 import typing
 import uuid
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 from replikv.errors import ConfigurationError
@@ -35,7 +36,16 @@ from replikv.introspection.annotations import alternatives
 from replikv.introspection.conversion import convert, forbids_extras, structured, unknown_fields
 from replikv.introspection.fields import MISSING, Field, InvalidValueError, fields_of, library_of
 from replikv.live_settings.assignments import Expected, expected_of
-from replikv.live_settings.objects import FIELDS_SET, attributes_of, clone, copied, lacks, same, set_attribute
+from replikv.live_settings.objects import (
+    FIELDS_SET,
+    attributes_of,
+    clone,
+    copied,
+    lacks,
+    same,
+    set_attribute,
+    update_in_place,
+)
 from replikv.live_settings.tracing import Trace, assigned_by, checked_by, trace
 
 __all__ = ["Live", "Template", "Version"]
@@ -59,6 +69,13 @@ class Version(NamedTuple):
     trace: Trace
     expected: Mapping[str, Expected] = {}
     """What each field holds unless the application assigns to it, except for the fields that the hooks overwrite."""
+
+    def forgetting(self, path: tuple[str, ...]) -> Version:
+        """Return a copy in which the input at an attribute path equals no other, so that it counts as changed."""
+        name, nested = path[0], dict(self.nested)
+        if (inner := nested.pop(name, None)) is not None and path[1:]:
+            nested[name] = inner.forgetting(path[1:])
+        return self._replace(inputs={**self.inputs, name: object()}, nested=nested)
 
 
 class Template:
@@ -139,6 +156,33 @@ class Template:
         # A clone inherits what the application assigned to the previous version, so it is no guide to those fields.
         kept = self._fields.keys() - touched if accessed is previous.trace else ()
         return made._replace(expected=self._expected(made, previous, kept))
+
+    def remake(self, version: Version, paths: Iterable[tuple[str, ...]]) -> Version:
+        """Like :meth:`make` with a version's own inputs, but build the fields at these paths again."""
+        return self.make(version.inputs, functools.reduce(Version.forgetting, paths, version))
+
+    def restore(self, path: tuple[str, ...], skipped: Container[int]) -> None:
+        """Undo the assignments at or below a path in the nested objects from ``bind``, except those with skipped IDs.
+
+        The application shares these objects, and gets them back whenever none of their keys is set.
+        """
+        for name in path[:1] or self._nested:
+            if (
+                (nested := self._nested.get(name))
+                and name not in self._derived
+                and id(self._values[name]) not in skipped
+            ):
+                for settings in (self._values[name], nested._original):
+                    nested._restore_fields(settings, path[1:2] or nested._fields)
+                nested.restore(path[1:], skipped)
+
+    def _restore_fields(self, settings: Any, names: Iterable[str]) -> None:
+        values = {name: self._values[name] for name in names if name in self._values}
+        if assigned := [name for name, value in values.items() if getattr(settings, name, MISSING) is not value]:
+            original = clone(self._original)
+            for name in assigned:
+                set_attribute(original, name, values[name])
+            update_in_place(settings, original, self.first.trace.affected_by(assigned))
 
     def _expected(self, made: Version, previous: Version | None, kept: Collection[str]) -> dict[str, Expected]:
         """Record the fields of a new version. Those in ``kept`` were carried over from the previous one."""

@@ -8,7 +8,7 @@ import inspect
 import itertools
 import types
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from replikv.live_settings.objects import FIELDS_SET, attributes_of, clone, copied, set_attribute
@@ -22,6 +22,10 @@ class Trace(NamedTuple):
     reads: frozenset[str]
     writes: Mapping[str, frozenset[str]]
     """Maps each attribute that was assigned to those that had been read by then, and that it may thus depend on."""
+
+    def affected_by(self, names: Collection[str]) -> set[str]:
+        """Return these attributes, and those that the hooks may compute from them."""
+        return {*names, *(name for name, sources in self.writes.items() if not sources.isdisjoint(names))}
 
 
 class _LazyCopy:

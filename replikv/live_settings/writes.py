@@ -13,7 +13,15 @@ from replikv.machine.keyspace import Keyspace
 from replikv.machine.ranges import KeyRange
 from replikv.machine.values import decode_value, encode_value
 
-__all__ = ["branches_of", "leased_keys", "revision_made_by", "writes_of"]
+__all__ = [
+    "as_transaction",
+    "branches_of",
+    "increment_of",
+    "leased_keys",
+    "leased_puts",
+    "revision_made_by",
+    "writes_of",
+]
 
 
 def revision_made_by(payload: bytes, result: bytes) -> int | None:
@@ -78,17 +86,44 @@ def leased_keys(payload: bytes, writes: Values) -> Collection[str] | None:
     if commands.without_ttl(payload)[0] == Operation.INCREMENT:
         return None
     if payload[0] == Operation.TRANSACT:
-        return set(_leased_in(txn.decode_transact(payload, 0, sys.maxsize)[0]))
+        return {put.key for put in leased_puts(txn.decode_transact(payload, 0, sys.maxsize)[0])}
     # In every other command that writes a key, the lease is where it is in a PUT.
     return writes if payload[0] == Operation.WITH_TTL or commands.KEYED.unpack_from(payload)[2] else ()
 
 
-def _leased_in(choice: txn.RawTxn) -> Iterator[str]:
+def leased_puts(choice: txn.RawTxn) -> Iterator[txn.Put]:
+    """Yield the puts with a lease from every branch of a transaction."""
     for step in (*choice.then, *choice.otherwise):
         if isinstance(step, txn.RawTxn):
-            yield from _leased_in(step)
+            yield from leased_puts(step)
         elif isinstance(step, txn.Put) and step.lease:
-            yield step.key
+            yield step
+
+
+def increment_of(payload: bytes) -> tuple[str, int, int] | None:
+    """Return the key, the amount and the TTL in milliseconds of an increment, or None for any other command."""
+    if (inner := commands.without_ttl(payload))[0] != Operation.INCREMENT:
+        return None
+    end = commands.KEYED.size + commands.KEYED.unpack_from(inner)[1]
+    ttl_ms = 0 if inner is payload else commands.WITH_TTL.unpack_from(payload)[1]
+    return inner[commands.KEYED.size : end].decode(), decode_value(inner[end:]), ttl_ms
+
+
+def as_transaction(payload: bytes, writes: Values) -> txn.RawTxn:
+    """Return the equivalent of a TRANSACT, or of a PUT, UPDATE, REPLACE or COMPARE_AND_SET that puts these values."""
+    if payload[0] == Operation.TRANSACT:
+        return txn.decode_transact(payload, 0, sys.maxsize)[0]
+    lease = commands.KEYED.unpack_from(payload)[2]
+    puts = [txn.Put(key, data, lease) for key, data in writes.items() if data is not None]
+    compares = []
+    if payload[0] == Operation.REPLACE:
+        revision = commands.REPLACE.unpack_from(payload)[3]
+        compares.append(txn.Comparison(txn.Target.MOD_REVISION, puts[0].key, txn.Relation.EQUAL, revision))
+    elif payload[0] == Operation.COMPARE_AND_SET:
+        _, key_bytes, _, expected_bytes, _ = commands.COMPARE.unpack_from(payload)
+        expected = payload[commands.COMPARE.size + key_bytes :][:expected_bytes] or None
+        compares.append(txn.Comparison(txn.Target.VALUE, puts[0].key, txn.Relation.EQUAL, expected))
+    return txn.RawTxn(compares, puts, ())
 
 
 def _items(payload: bytes) -> Iterator[tuple[str, bytes]]:

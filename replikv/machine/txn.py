@@ -54,6 +54,7 @@ __all__ = [
     "decode_transact",
     "decode_transact_result",
     "encode_transact",
+    "encode_transact_result",
     "written_twice",
 ]
 
@@ -416,6 +417,26 @@ def decode_transact_result(data: bytes) -> tuple[int, TransactResult]:
     """Decode a TRANSACT result into the revision and the outermost transaction's result."""
     result, _ = _decode_result(data, _NUMBER.size)
     return _NUMBER.unpack_from(data)[0], result
+
+
+def encode_transact_result(revision: int, result: TransactResult) -> bytes:
+    """Reverse :func:`decode_transact_result`."""
+    return b"".join((_NUMBER.pack(revision), *_encode_result(result)))
+
+
+def _encode_result(result: TransactResult) -> Iterator[bytes]:
+    yield _TXN_RESULT.pack(result.succeeded, len(result.results))
+    for one in result.results:
+        if one is None:
+            yield bytes([StepKind.PUT])
+        elif isinstance(one, TransactResult):
+            yield from (bytes([StepKind.TXN]), *_encode_result(one))
+        elif isinstance(one, int):
+            yield bytes([StepKind.DELETE]) + _SIZE.pack(one)
+        else:
+            yield bytes([StepKind.GET]) + _SIZE.pack(len(one))
+            for key, value, *numbers in one:
+                yield _KEY_VALUE.pack(len(name := key.encode()), len(value), *numbers) + name + value
 
 
 def _decode_result(data: bytes, position: int) -> tuple[TransactResult, int]:

@@ -10,6 +10,7 @@ from replikv import ConfigurationError, LeaseExpiredError
 from replikv.control.leases import LEADER_TIMEOUT_S
 from replikv.control.operations import Operations
 from replikv.control.protocol import LEASES_MAX
+from replikv.live_settings.temporary import replacing_permanent
 
 
 @dataclasses.dataclass
@@ -31,7 +32,8 @@ async def cluster():
         cluster = (await peers.followers())[0]
         cluster.bind("s/", Shop())
         await cluster.store.put("s/discount", 10)
-        await cluster.store.put("s/discount", 50, ttl_s=10)
+        with replacing_permanent(is_allowed=True):  # as in a process that has not bound the class
+            await cluster.store.put("s/discount", 50, ttl_s=10)
         yield cluster
 
 

@@ -1,4 +1,4 @@
-"""``doctor()`` reports a live field that the application has assigned to."""
+"""``doctor()`` reports a live field that the application has assigned to, and a write undoes the assignment."""
 
 import copy
 import dataclasses
@@ -10,7 +10,10 @@ from concurrent.futures import ThreadPoolExecutor
 import attrs
 import msgspec
 import pytest
+import trio
 from pydantic import BaseModel, Field, SecretStr, field_validator, model_validator
+from support.clusters import id_of, peer_of, running
+from support.polling import until
 
 from replikv import Cluster, blocking
 from replikv.cli import main
@@ -82,14 +85,106 @@ async def test_an_assignment_is_reported_until_the_value_is_put_in_the_map(clust
     assert (True, True, []) == (settings.maintenance, other.maintenance, cluster.doctor())
 
 
-async def test_putting_the_unchanged_value_does_not_undo_an_assignment(cluster):
+@pytest.mark.parametrize("kind", [Shop, Plain, Attrs, Struct])
+@pytest.mark.parametrize("is_nested", [False, True])
+async def test_a_write_undoes_an_assignment_even_if_the_stored_value_is_unchanged(cluster, kind, is_nested):
+    root = dataclasses.make_dataclass("Root", [("inner", kind)])(kind()) if is_nested else kind()
+    key = "s/inner/maintenance" if is_nested else "s/maintenance"
+    cluster.bind("s/", root)
+    for write in [lambda: cluster.store.put(key, False)] * 2 + [lambda: cluster.store.delete(key)]:
+        (root.inner if is_nested else root).maintenance = True
+        await write()
+        assert (False, []) == ((root.inner if is_nested else root).maintenance, reported(cluster))
+
+
+async def test_a_write_to_another_key_leaves_an_assignment_alone(cluster):
     settings = cluster.bind("s/", Shop())
     await cluster.store.put("s/level", "ERROR")
     settings.level = "DEBUG"
-    await cluster.store.update({"s/level": "ERROR", "s/maintenance": True})
+    await cluster.store.put("s/maintenance", True)
     assert ("DEBUG", ["s/level"]) == (settings.level, reported(cluster))
-    await cluster.store.put("s/level", "warning")
-    assert ("WARNING", []) == (settings.level, reported(cluster))
+
+
+@pytest.mark.parametrize("kind", [Shop, CheckedShop])
+@pytest.mark.parametrize("name", ["mail", "fallback"])
+@pytest.mark.parametrize("key", ["", "/host"])
+async def test_a_write_undoes_assignments_above_and_below_its_key_for_good(cluster, kind, name, key):
+    settings, untouched = cluster.bind("s/", kind()), cluster.bind("s/", kind())
+    key, value, constant = f"s/{name}{key}", "localhost" if key else {}, Mail(host="constant")
+    for assign in (
+        lambda: setattr(getattr(settings, name) or Mail(), "host", "x"),
+        lambda: setattr(settings, name, constant),
+    ):
+        for _ in range(2):
+            assign()
+            await cluster.store.put(key, value)
+            assert untouched.model_dump(exclude={"ratio"}) == settings.model_dump(exclude={"ratio"})
+    await cluster.store.put(f"s/{name}/port", 1)
+    await cluster.store.delete(key)
+    await cluster.store.delete(f"s/{name}/port")
+    assert (getattr(untouched, name), "constant") == (getattr(settings, name), constant.host)
+
+
+async def test_a_write_restores_a_stored_dict_that_was_modified_in_place(cluster):
+    settings = cluster.bind("s/", Shop())
+    await cluster.store.put("s/limits", {"a": [1.0]})
+    settings.limits |= {"b": []}
+    await cluster.store.put("s/limits", {"a": [1.0]})
+    assert {"a": [1.0]} == (limits := settings.limits)
+    await cluster.store.put("s/limits", {"a": [1.0]})
+    assert limits is settings.limits
+
+
+async def test_a_write_restores_what_was_derived_from_the_assigned_value(cluster):
+    class Upstream(BaseModel, validate_assignment=True):
+        host: str = "localhost"
+        mail: Mail = Mail()
+        _url: str
+
+        @model_validator(mode="after")
+        def derive(self):
+            self._url = f"{self.host}:{self.mail.port}"
+            return self
+
+    settings = cluster.bind("s/", Upstream())
+    await cluster.store.update({"s/host": "a", "s/mail/port": 1})
+    settings.host = "b"
+    await cluster.store.put("s/host", "a")
+    assert "a:1" == settings._url
+    settings.mail.port = 2
+    await cluster.store.put("s/host", "c")
+    await cluster.store.put("s/mail/port", 1)
+    assert "c:1" == settings._url
+
+
+async def test_a_write_that_arrives_in_a_snapshot_undoes_only_its_own_fields_assignment(autojump_clock):
+    async with running(snapshot_log_entries=20, trailing_entries=5) as peers:
+        leader, (behind, _) = await peers.leader(), await peers.followers()
+        settings = behind.bind("s/", Shop())
+        values = {"s/level": "ERROR", "s/mail/port": 1}
+        await behind.store.update(values | {"s/maintenance": False, "s/pin": 0})
+        settings.level, settings.mail.port, settings.maintenance, settings.pin = "DEBUG", 2, True, 7
+        keyspace = peer_of(behind).replica.keyspace
+        peers.network.isolate(id_of(behind))
+        await leader.store.update(values)
+        await leader.store.delete("s/pin")
+        await leader.store.compact(leader.store.revision)
+        for number in range(40):
+            await leader.store.put("other", number)
+        await trio.sleep(1)
+        peers.network.heal()
+        await until(lambda: behind.store.revision >= leader.store.revision)
+        assert keyspace is not peer_of(behind).replica.keyspace
+        assert ("ERROR", 1, True, 0) == (settings.level, settings.mail.port, settings.maintenance, settings.pin)
+
+
+async def test_a_write_does_not_undo_an_override(cluster):
+    settings = cluster.bind("s/", Shop())
+    await cluster.store.put("s/level", "ERROR")
+    with override(settings, level="DEBUG"):
+        await cluster.store.put("s/level", "ERROR")
+        assert "DEBUG" == settings.level
+    assert "ERROR" == settings.level
 
 
 @pytest.mark.parametrize("kind", [Shop, CheckedShop])

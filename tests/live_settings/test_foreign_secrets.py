@@ -16,7 +16,7 @@ from support.mixed_releases import mixed_cluster, release
 from support.polling import until
 from support.releases import LATEST
 
-from replikv import NOT_SECRET, Cluster, Settings, UnavailableError
+from replikv import NOT_SECRET, Cluster, SchemaError, Settings, UnavailableError
 from replikv.control.operations import Operations
 from replikv.machine.json_values import from_json
 from replikv.masking import HIDDEN
@@ -329,7 +329,10 @@ async def test_no_secret_is_shown_or_recorded_whichever_classes_come_and_go(auto
                     await cluster.store.delete("s/x")
                 else:
                     value = f"{'hunter' if kinds[name] is SecretStr else 'plain'}-{step}"
-                    await cluster.store.put("s/x", value, ttl_s=chance.choice([None, 2]))
+                    try:
+                        await cluster.store.put("s/x", value, ttl_s=chance.choice([None, 2]))
+                    except SchemaError as exc:  # the key has a permanent value
+                        assert "hunter" not in repr(exc)  # noqa: PT017
             await trio.sleep(chance.choice([0, 0, 3]))
             for each in peers.all:
                 assert "hunter" not in await everything_shown(each) + stored_history(each)

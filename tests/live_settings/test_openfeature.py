@@ -13,6 +13,7 @@ from openfeature import api
 from openfeature.event import ProviderEvent
 from openfeature.exception import ErrorCode
 from openfeature.provider import ProviderStatus
+from pydantic import BaseModel, SecretStr
 from support.polling import until
 from support.programs import run_program
 
@@ -45,6 +46,29 @@ def test_flags_are_read_from_keys_in_the_map(client_of):
     failed.append(client.get_integer_details("count", 7))
     codes = [ErrorCode.TYPE_MISMATCH, ErrorCode.FLAG_NOT_FOUND, ErrorCode.PROVIDER_NOT_READY]
     assert [(7, code) for code in codes] == [(each.value, each.error_code) for each in failed]
+
+
+def test_an_unset_flag_has_the_value_of_its_bound_field(client_of):
+    class Limits(BaseModel):
+        items: int = 10
+
+    class Flags(BaseModel):
+        checkout: bool = True
+        regions: tuple[str, ...] = ("eu",)
+        limits: Limits = Limits()
+        banner: str | None = None
+        password: SecretStr = SecretStr("horse")
+
+    cluster = blocking.Cluster("a")
+    cluster.bind("flags/", Flags())
+    client = client_of(cluster)
+    with cluster:
+        details = client.get_boolean_details("checkout", False)
+        assert (True, "DEFAULT", None) == (details.value, details.reason, details.error_code)
+        assert ["eu"] == client.get_object_value("regions", [])
+        assert ["none", "none"] == [client.get_string_value(flag, "none") for flag in ("banner", "password")]
+        cluster.store.update({"flags/checkout": False, "flags/limits": {"items": 20}})
+        assert (False, 20) == (client.get_boolean_value("checkout", True), client.get_integer_value("limits/items", 0))
 
 
 @pytest.mark.parametrize(

@@ -254,7 +254,7 @@ async def test_set_members_that_convert_alike_count_once_towards_the_size_limit(
 
 
 async def test_an_expired_value_returns_to_the_default(autojump_clock, store, live):
-    await store.put("longest", 3 * HOUR)
+    await store.put("longest", 3 * HOUR, ttl_s=60)
     await store.put("longest", 4 * HOUR, ttl_s=5)
     await trio.sleep(10)
     assert 2 * HOUR == live.longest

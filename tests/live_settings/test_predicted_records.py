@@ -20,6 +20,7 @@ from replikv import KEEP, Cluster, Compare, Put, QuotaExceededError, ReplikvErro
 from replikv.control.operations import Operations
 from replikv.live_settings import history, predictions
 from replikv.live_settings.attribution import Attribution, attributed
+from replikv.live_settings.temporary import replacing_permanent
 from replikv.machine.commands import encode_put
 from replikv.machine.envelope import CommandKind
 from replikv.machine.reserved_keys import HISTORY_PREFIX
@@ -67,11 +68,6 @@ def edit(cluster, change):
 
 WRITES = {
     "put": (lambda cluster: cluster.store.put("s/rate", 3), {"value": 3}),
-    "ttl": (lambda cluster: cluster.store.put("s/rate", 3, ttl_s=60), {"value": 3, "leased": True}),
-    "lease": (
-        lambda cluster: cluster.store.put("s/rate", 3, lease=cluster.store.entry("ttl").lease),
-        {"value": 3, "leased": True},
-    ),
     "keep": (lambda cluster: cluster.store.put("s/rate", 3, lease=KEEP), {"value": 3}),
     "update": (lambda cluster: cluster.store.update({"other": 0, "s/rate": 3, "s/motd": "hi"}), {"value": 3}),
     "compare_and_set": (lambda cluster: cluster.store.compare_and_set("s/rate", 2, 3), {"value": 3}),
@@ -92,6 +88,13 @@ async def test_a_change_and_its_record_take_one_entry_and_two_revisions(autojump
     assert ("ops", "dashboard", "why") == (record["author"], record["via"], record["comment"])
     await trio.sleep(10)
     assert revision + 1 == follower.store.revision
+
+
+@pytest.mark.parametrize("has_ttl", [True, False])
+async def test_a_temporary_value_and_its_record_take_one_entry(autojump_clock, follower, has_ttl):
+    lifetime = {"ttl_s": 60} if has_ttl else {"lease": follower.store.entry("ttl").lease}
+    assert (1, 2) == await entries_for(follower, lambda: follower.store.put("s/motd", "sale", **lifetime))
+    assert {"value": "sale", "leased": True} == records_of(follower, "s/motd").popitem()[1]["new"]
 
 
 @pytest.mark.parametrize("seed", [0, slow(1), slow(2)])
@@ -123,9 +126,10 @@ async def test_a_predicted_record_equals_the_one_from_a_second_round(autojump_cl
             found = {name: one | {"time": 0} for name, one in store.items(HISTORY_PREFIX) if isinstance(one, dict)}
             return repr([(name, sorted(one.items())) for name, one in found.items()]), cluster.status().applied_index
 
-    predicted, fewer_entries = await history_after_writes()
-    monkeypatch.setattr(predictions, "BYTES_MAX", 0)
-    expected, entries = await history_after_writes()
+    with replacing_permanent(is_allowed=True):
+        predicted, fewer_entries = await history_after_writes()
+        monkeypatch.setattr(predictions, "BYTES_MAX", 0)
+        expected, entries = await history_after_writes()
     assert expected == predicted
     assert fewer_entries < entries - 30
     assert not any(secret in predicted for secret in ("'one'", "'two'", "pw@"))
@@ -144,7 +148,8 @@ SECOND_ROUND = {
 
 @pytest.mark.parametrize("write", SECOND_ROUND.values(), ids=SECOND_ROUND)
 async def test_other_writes_are_recorded_in_a_second_entry(autojump_clock, follower, write):
-    assert (2, 2) == await entries_for(follower, lambda: write(follower.store))
+    with replacing_permanent(is_allowed=True):
+        assert (2, 2) == await entries_for(follower, lambda: write(follower.store))
 
 
 async def test_a_mispredicted_revision_falls_back_to_recording_in_a_second_round(autojump_clock, follower):

@@ -20,6 +20,7 @@ from replikv.control.operations import Operations
 from replikv.live_settings import predictions
 from replikv.live_settings.attribution import Attribution, attributed
 from replikv.live_settings.history import RECORDS_MAX, VALUE_BYTES_MAX
+from replikv.live_settings.temporary import replacing_permanent
 from replikv.machine.reserved_keys import HISTORY_PREFIX
 
 
@@ -299,7 +300,8 @@ async def test_rewriting_a_value_adds_no_record_after_a_restart(autojump_clock, 
 async def test_an_undo_does_not_restore_a_temporary_value(cluster, autojump_clock):
     """It skips the value that had a TTL, and restores the one before it."""
     await cluster.store.put("s/low", 10)
-    await cluster.store.put("s/low", 90, ttl_s=1)
+    with replacing_permanent(is_allowed=True):  # as in a process that has not bound the class
+        await cluster.store.put("s/low", 90, ttl_s=1)
     await trio.sleep(5)
     await Operations(cluster, None).undo_settings(["s/low"])
     assert 10 == cluster.store["s/low"]
