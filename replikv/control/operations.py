@@ -32,6 +32,7 @@ from replikv.control.settings import LiveSettings
 from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
 from replikv.introspection.annotations import signature_of
 from replikv.jobs.status import collect_job_findings, collect_job_notices
+from replikv.live_settings.temporary import replacing_permanent
 from replikv.machine.json_values import from_json, to_json
 from replikv.peer.monitoring.doctor import stale_list_finding
 from replikv.peer.monitoring.full_disks import full_voters
@@ -125,12 +126,14 @@ class Operations:
         ttl_s: float | None = None,
         if_revision: int | None = None,
         keep_ttl: bool = False,
+        over_permanent: bool = False,
     ) -> int | None:
         """Store a value and return the new revision.
 
         With ``ttl_s``, the key is attached to a new lease that is never renewed. With ``if_revision``, the value is
         stored only if the key's ``mod_revision`` matches (0 for a missing key); otherwise None is returned.
-        ``keep_ttl`` works like ``lease=KEEP`` in ``Store.put``.
+        ``keep_ttl`` works like ``lease=KEEP`` in ``Store.put``. Only with ``over_permanent`` may a value with a TTL or
+        a lease replace a setting's permanent value.
         """
         store = self._cluster.store
         if ttl_s is not None and lease is not None:
@@ -139,10 +142,11 @@ class Operations:
             raise ConfigurationError("keep_ttl cannot be combined with a lease or a TTL")
         plain = from_json(value)
         chosen: int | KEEP | None = KEEP if keep_ttl else lease
-        if if_revision is None:
-            return await store.put(key, plain, lease=chosen, ttl_s=ttl_s)
-        if await store.replace(key, plain, revision=if_revision, lease=chosen, ttl_s=ttl_s):
-            return store.entry(key).mod_revision if key in store else store.revision
+        with replacing_permanent(over_permanent):
+            if if_revision is None:
+                return await store.put(key, plain, lease=chosen, ttl_s=ttl_s)
+            if await store.replace(key, plain, revision=if_revision, lease=chosen, ttl_s=ttl_s):
+                return store.entry(key).mod_revision if key in store else store.revision
         return None
 
     async def increment(self, key: str, by: Any = 1) -> int:

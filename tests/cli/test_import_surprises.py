@@ -139,6 +139,7 @@ def test_an_import_names_each_temporary_override_that_it_ends(cluster, load):
     cluster.bind("s/", model(**values, spared=0))
     files = {"json": json.dumps(values), "jsonl": export_of(values, {})}
     for kind, *options in map(str.split, ["json --dry-run", "json", "json --prune --dry-run", "json --prune", "jsonl"]):
+        cluster.store.delete_prefix("s/")
         cluster.store.scoped("s/").update(dict.fromkeys([*values, "spared"], 1), lease=cluster.store.grant_lease(600))
         output = load(files[kind], *options, kind=kind)
         assert [*values] == [name for name in (*values, "spared") if f"override of s/{name};" in output]
@@ -261,6 +262,15 @@ def test_settings_that_depend_on_a_temporary_one_are_imported(cluster, load, per
     assert "2 unchanged" in load(text, kind="jsonl")
 
 
+@pytest.mark.parametrize("options", [(), ("--dry-run",)])
+def test_a_file_that_would_make_a_permanent_setting_expire_is_refused_as_a_whole(cluster, load, options):
+    cluster.bind("s/", model(discount=0, tax=0, api_token=""))
+    cluster.store.update({"s/discount": 15, "s/api_token": "horse"})
+    assert "permanent value 15" in load(export_of({"tax": 7}, {"discount": 50}), *options, kind="jsonl", code=1)
+    assert "horse" not in load(export_of({}, {"api_token": "other"}), *options, kind="jsonl", code=1)
+    assert {"discount": 15, "api_token": "horse"} == stored(cluster)
+
+
 def test_a_temporary_setting_is_written_before_the_job_whose_schedule_may_follow_it(cluster, load):
     cluster.bind("s/", model(cron=""))
     job = JobKeys("bill").state
@@ -273,8 +283,9 @@ def test_settings_that_did_not_get_their_ttl_are_named(tmp_path, load):
     with Cluster("a", data_dir=tmp_path / "a", settings=Settings(leases_max=1)) as cluster:
         cluster.bind("s/", Pool())
         cluster.store.put("filler", 1, ttl_s=600)
-        assert "without their TTL: s/readers, s/writers" in load(text, *options, kind="jsonl", code=1)
+        assert "so delete them first: s/readers, s/writers" in load(text, *options, kind="jsonl", code=1)
         cluster.store.delete("filler")
+        cluster.store.delete_prefix("s/")
         load(text, *options, kind="jsonl")
         assert all(entry.lease for entry in cluster.store.entries("s/"))
 
