@@ -27,6 +27,14 @@ expired. Once the map's history is compacted, new processes can disagree with th
 ``low`` above the default of ``high``. When the TTL expires, ``high`` keeps its raised value, until you lower ``low`` or
 put ``high`` again.
 
+**Increments.** An unset field starts from the value that it has in the incrementing process, which may come from its
+environment, a parent's key or a hook. The call is refused if the class converts the stored number, as from seconds to
+milliseconds, because the field's value is then not one that could be stored.
+
+**Assignments.** A write to a nested object's key, or to one of its fields, can undo the assignments to its other fields
+too. Putting a list, dict or set also undoes changes in place, but a default that was modified in place stays modified.
+Deleting a key that does not exist is not a write.
+
 **Unknown entries.** If a stored dict has an entry that matches no field, that entry is ignored and reported, and the
 rest takes effect. Writing such a dict succeeds only where pydantic or msgspec allows it, as in the items of a list, and
 ``doctor()`` then shows a notice. There is no notice if a validator uses the entry, for example to accept an old name.
