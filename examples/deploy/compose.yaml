@@ -13,7 +13,7 @@ x-service: &service
   build: {context: ../.., dockerfile: examples/deploy/Dockerfile}
   command: [python, service.py]
   restart: unless-stopped
-  stop_grace_period: 30s
+  stop_grace_period: 40s # a running job gets 20 s, and the final backup follows
   tmpfs: /tmp # cleared on restart, so a stale READY_FILE cannot pass the health check
   # Passes once it is safe to restart the next member, and keeps passing if the quorum is lost later. For a rolling
   # restart, run `docker compose up --wait --force-recreate a`, and then the same for b and c.

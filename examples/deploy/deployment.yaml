@@ -35,9 +35,9 @@ spec:
     metadata:
       labels: {app: shop}
     spec:
-      # Keep uvicorn's --timeout-graceful-shutdown (or gunicorn's --graceful-timeout) well below this, say at 20.
-      # Otherwise one open stream delays the shutdown until the pod is killed, and it never hands over its vote.
-      terminationGracePeriodSeconds: 30
+      # 20 s for open requests, 20 s for a running job, and a backup. Pass uvicorn --timeout-graceful-shutdown 20,
+      # or one open stream delays the shutdown until the pod is killed, and it never hands over its vote.
+      terminationGracePeriodSeconds: 60
       topologySpreadConstraints: # pods share a node only if there are more pods than nodes
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1

@@ -38,7 +38,7 @@ spec:
     metadata:
       labels: {app: shop}
     spec:
-      terminationGracePeriodSeconds: 30
+      terminationGracePeriodSeconds: 60 # 20 s for open requests, 20 s for a running job, and a backup
       topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1

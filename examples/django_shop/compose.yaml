@@ -8,7 +8,7 @@ x-shop: &shop
     context: .
     additional_contexts: {replikv: ../..}
   restart: unless-stopped
-  stop_grace_period: 30s
+  stop_grace_period: 40s
   volumes: [data:/var/lib/shop]
   environment:
     REPLIKV_DATA_DIR: /var/lib/shop/replikv

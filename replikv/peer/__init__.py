@@ -19,5 +19,5 @@
 - Confirming a linearizable read: ``requests/read_index.py``.
 - When a snapshot is taken and how it is sent: ``snapshots/coordinator.py``, ``taking.py``, ``sending.py``,
   ``receiving.py`` and ``channel.py``, or for a worker, ``references.py``.
-- Graceful shutdown: ``supervisor.py`` and ``shutdown.py``.
+- Graceful shutdown: ``supervisor.py`` and ``shutdown.py``, and while jobs finish, ``early_departure.py``.
 """

@@ -12,13 +12,13 @@ the marker of ``membership/demotion.py``, the announcement does not keep a leade
 """
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 import trio
 
 from replikv.peer.membership.announcements import Announcements, announced_with
-from replikv.peer.membership.attributes import COPIES
+from replikv.peer.membership.attributes import COPIES, LEARNER, is_permanent_learner
 from replikv.peer.membership.copies import COPIES_MIN
 from replikv.peer.membership.demotion import demote_self
 from replikv.peer.runtime import Runtime
@@ -41,25 +41,44 @@ async def depart_early(
     Pass ``at_once`` for a peer that has started during the wait, so that no leader promotes it needlessly.
     """
     admission, settings = current().admission, current().settings
-    if not admission.is_promotable(current().identity.node_id):
+    if is_permanent_learner(admission.hello().attributes):
         return
-    is_durable, pause_s = admission.own_kind.is_durable, NOTICE_TIMEOUTS * settings.election_timeout_s
+    is_durable = admission.own_kind.is_durable
     # The announcement outlasts the scope, because withdrawing it would compete with the final demotion.
     with contextlib.nullcontext() if is_durable else announcements.announcing(FINISHING):
         with scope:
-            await trio.sleep(0 if at_once else pause_s)
-            has_led = False
+            await trio.sleep(0 if at_once else NOTICE_TIMEOUTS * settings.election_timeout_s)
+            has_transferred = False  # only once, because a transfer pauses writes, and may reach a peer that stops too
             while True:
-                runtime, deadline = current(), trio.current_time() + settings.shutdown_timeout_s
-                raft, staying = runtime.driver.node.raft, _staying(runtime)
-                if not is_durable and len(staying) >= _members_needed(runtime):
-                    await demote_self(runtime, trio.current_time(), deadline)
-                # Only once, because a failed transfer pauses writes, and durable successors may be stopping too.
-                if raft.leader == raft.id and staying & raft.membership.voters and not has_led:
-                    has_led = True
-                    await runtime.step_down(deadline, among=staying)
+                if not is_durable:
+                    await _give_up_vote(current())
+                has_transferred = has_transferred or await _transfer_leadership(current())
                 await trio.sleep(settings.heartbeat_interval_s)
         await trio.sleep_forever()
+
+
+async def _give_up_vote(runtime: Runtime) -> None:
+    """Become a learner that no leader promotes, if the members that are staying can do without this peer."""
+    admission, node_id = runtime.admission, runtime.identity.node_id
+    if LEARNER in (own := admission.hello().attributes) and not admission.membership.is_voter(node_id):
+        return
+    voters = admission.membership.voters - {node_id}
+    # The quorum may rest on voters that are waiting for jobs too, because each of those makes the same check.
+    needed, majority = COPIES_MIN if COPIES in own else 1, len(voters) // 2 + 1
+    if len(staying := _staying(runtime)) >= needed:
+        alive = await _responding(runtime, staying | voters)
+        if len(alive & staying & _staying(runtime)) >= needed and len(alive) >= majority:
+            await demote_self(runtime, trio.current_time(), trio.current_time() + runtime.settings.shutdown_timeout_s)
+
+
+async def _transfer_leadership(runtime: Runtime) -> bool:
+    """If this peer is the leader and another voter is staying, try to hand over. Return whether it has tried."""
+    raft = runtime.driver.node.raft
+    if raft.leader != raft.id or not (voters := await _responding(runtime, _staying(runtime) & raft.membership.voters)):
+        return False
+    if leads := raft.leader == raft.id:
+        await runtime.step_down(trio.current_time() + runtime.settings.shutdown_timeout_s, among=voters)
+    return leads
 
 
 def _staying(runtime: Runtime) -> set[str]:
@@ -69,6 +88,17 @@ def _staying(runtime: Runtime) -> set[str]:
     return {each for each in others if admission.is_promotable(each) and runtime.address_book.connected(each)}
 
 
-def _members_needed(runtime: Runtime) -> int:
-    """Return how many members have to stay for the cluster to accept writes."""
-    return COPIES_MIN if COPIES in runtime.admission.hello().attributes else 1
+async def _responding(runtime: Runtime, node_ids: Iterable[str]) -> set[str]:
+    """Return the members that complete a handshake now. A connection can stay up after a partition or a power cut."""
+    responding: set[str] = set()
+
+    @trio.lowlevel.enable_ki_protection
+    async def greet(node_id: str) -> None:
+        if await runtime.greet(node_id):
+            responding.add(node_id)
+
+    with trio.move_on_after(NOTICE_TIMEOUTS * runtime.settings.election_timeout_s):
+        async with trio.open_nursery() as nursery:
+            for node_id in filter(runtime.address_book.connected, sorted(node_ids)):
+                nursery.start_soon(greet, node_id)
+    return responding

@@ -275,13 +275,15 @@ class Runtime:
         """Whether this peer is empty and may still have to restore from the backup location."""
         return lacks_log(self.driver.node.raft)
 
-    async def greet(self, node_id: str) -> None:
+    async def greet(self, node_id: str) -> bool:
         """Open a channel to a member in order to send it this peer's current hello (handshake message).
 
-        Does nothing if the member is unreachable.
+        Returns False if the member is unreachable.
         """
         with contextlib.suppress(OSError, AuthenticationError):
             await (await self._transport.open_channel(node_id)).aclose()
+            return True
+        return False
 
     @property
     def needs_discovery(self) -> bool:

@@ -40,13 +40,9 @@ async def test_the_probes_pass_only_while_the_cluster_runs(autojump_clock):
     assert [False, False] == [probe() for probe in probes]
 
 
-def test_the_ttls_are_the_defaults():
-    advised_s = 8 * Settings().election_timeout_s
-    [lock_s] = {default_ttl_s(method) for method in (Cluster.lock, Cluster.lead, Cluster.leading)}
-    assert f"or {advised_s:g} seconds by default" in PAGE
-    assert f"Locks and leaderships default to {lock_s:g} seconds" in PAGE
-    assert f"`Schedule` defaults to {default_ttl_s(Schedule):g} seconds" in PAGE
-    assert default_ttl_s(Schedule) < advised_s <= lock_s
+def test_the_default_ttls_survive_a_failover():
+    [ttl_s] = {default_ttl_s(each) for each in (Cluster.lock, Cluster.lead, Cluster.leading, Schedule)}
+    assert ttl_s >= 8 * Settings().election_timeout_s
 
 
 def test_the_write_capacity_is_that_of_the_benchmarks():

@@ -1,5 +1,7 @@
 """A process that shuts down gracefully lets the run in progress finish."""
 
+import signal
+
 import pytest
 from harness.serving import (
     ASGI,
@@ -7,7 +9,10 @@ from harness.serving import (
     CELERY_WORKER,
     CLUSTER,
     DEADLINE_S,
+    GRANIAN,
     GUNICORN,
+    HYPERCORN,
+    LIFESPAN,
     START,
     UVICORN,
     UVICORN_WORKER,
@@ -242,3 +247,87 @@ def test_a_child_in_a_process_pool_gets_no_jobs_while_its_parent_can_run_them(pr
     script = project.start("python shop.py")
     assert 0 == script.wait(DEADLINE_S)
     assert {script.pid} == {run["pid"] for run in project.notes("run")}
+
+
+# The run outlasts the short grace period, which is 0.5 s here, and needs the default one.
+DEFAULT_JOB = """
+    import asyncio, signal
+    from replikv import Settings, {api}
+    from replikv.{api}.recipes import Schedule
+
+    if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # a shell has started the tests in the background
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+
+    cluster = {api}.Cluster.from_env(settings=Settings(shutdown_timeout_s=0.5))
+    schedule = Schedule(cluster, ttl_s=600)
+
+    @schedule.every(days=1)
+    def send_invoices(run):
+        note("run")
+        while not os.path.exists("stopping"):
+            time.sleep(0.05)
+        note("end", aborted=run.lost.wait({takes_s}))
+"""
+ASYNCIO_PROGRAM = """
+    async def main():
+        with {guard}:
+            async with cluster:
+                await asyncio.Event().wait()
+
+    import contextlib
+    asyncio.run(main())
+"""
+FLASK_PROGRAM = """
+    from flask import Flask
+
+    Flask("shop").run(port=int(os.environ["PORT"]))
+"""
+PROGRAMS = {
+    "asyncio.run": ("aio", "python shop.py", ASYNCIO_PROGRAM.format(guard="contextlib.nullcontext()")),
+    "stop_on_signal": ("aio", "python shop.py", ASYNCIO_PROGRAM.format(guard="aio.stop_on_signal()")),
+    "with block": ("blocking", "python shop.py", "with cluster:\n    while True: time.sleep(0.1)"),
+    "script": ("blocking", "python shop.py", START, "while True: time.sleep(0.1)"),
+    "flask": ("blocking", "python shop.py", START, FLASK_PROGRAM),
+    "uvicorn": ("aio", UVICORN, LIFESPAN, ASGI),
+    "uvicorn import": ("blocking", UVICORN, START, ASGI),
+    "uvicorn reload": ("aio", f"{UVICORN} --reload", LIFESPAN, ASGI),
+    "gunicorn": ("blocking", GUNICORN, START, WSGI),
+    "gunicorn asgi": ("aio", f"{GUNICORN} --worker-class asgi", LIFESPAN, ASGI),
+    "gunicorn reload": ("blocking", f"{GUNICORN} --reload", START, WSGI),
+    "hypercorn": ("aio", HYPERCORN, LIFESPAN, ASGI),
+    "granian": ("aio", GRANIAN, LIFESPAN, ASGI),
+    "uwsgi": ("blocking", f"{UWSGI} --master", START, WSGI),
+    "celery": ("blocking", f"{CELERY_WORKER} --concurrency 1", CELERY, START),
+}
+
+
+@pytest.mark.parametrize(
+    ("program", "number", "is_aborted"),
+    [
+        slow("uvicorn", signal.SIGTERM, False),
+        *(
+            long(program, signal.SIGTERM, False)
+            for program in ("stop_on_signal", "gunicorn", "gunicorn asgi", "hypercorn", "granian", "uwsgi", "celery")
+        ),
+        slow("asyncio.run", signal.SIGINT, True),
+        *(
+            long(program, signal.SIGINT, True)
+            for program in ("stop_on_signal", "with block", "script", "flask", "uvicorn", "uvicorn import")
+        ),
+        *(long(program, signal.SIGTERM, True) for program in ("uvicorn reload", "gunicorn reload")),
+    ],
+)
+def test_a_deploy_waits_for_a_run_by_default_but_ctrl_c_and_reloaders_do_not(project, program, number, is_aborted):
+    api, command, *parts = PROGRAMS[program]
+    takes_s = 15 if is_aborted else 2 if program == "uvicorn" else 12
+    project.write(DEFAULT_JOB.format(api=api, takes_s=takes_s), *parts)
+    server = project.start(command)
+    project.wait_for_notes("run")
+    if program == "celery":
+        project.wait_for_notes("ready")
+    elif "shop:app" in command:
+        project.get()
+    (project.directory / "stopping").touch()
+    server.send_signal(number)
+    server.wait(DEADLINE_S)
+    assert ([] if is_aborted else [False]) == [end["aborted"] for end in project.notes("end", aborted=False)]

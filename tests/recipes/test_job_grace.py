@@ -1,6 +1,7 @@
 """A graceful shutdown starts no new run, and lets the runs in progress finish within their grace period."""
 
 import asyncio
+import contextlib
 import threading
 
 import pytest
@@ -14,6 +15,7 @@ from replikv.blocking import recipes as blocking_recipes
 from replikv.control.jobs import describe_job, steer_job
 from replikv.jobs.state import JobKeys
 from replikv.recipes import Schedule
+from replikv.testing.peers import Peers
 
 
 def outcomes(cluster, name="work"):
@@ -24,9 +26,10 @@ def outcomes(cluster, name="work"):
 @pytest.mark.parametrize(
     ("takes_s", "grace_s", "waits_s", "outcome"),
     [
-        (1.9, None, 1.9, "done"),
-        (99, None, 2, "cut off"),
-        (20, 30, 20, "done"),
+        (12, None, 12, "done"),
+        (99, None, 20, "cut off"),
+        (25, 30, 25, "done"),
+        (99, 5, 5, "cut off"),
         (99, 30, 30, "cut off"),
         (1, 0, 0, "cut off"),
     ],
@@ -76,13 +79,52 @@ async def test_other_processes_take_over_the_other_jobs_during_the_grace_period(
         assert ({"b"}, True) == (set(nodes), len(nodes) >= 9)
 
 
+@pytest.mark.parametrize(
+    ("kind", "timeout_s", "error", "waits_s"),
+    [
+        ({}, 25, ValueError(), 25),
+        ({}, 2, KeyboardInterrupt(), 2),
+        ({}, 2, BaseExceptionGroup("", [KeyboardInterrupt()]), 2),
+        ({"grace_s": 5}, 2, KeyboardInterrupt(), 5),
+        (None, 2, ValueError(), 0),
+    ],
+    ids=["long shutdown timeout", "Ctrl-C", "Ctrl-C in a nursery", "Ctrl-C with grace_s", "permanent"],
+)
+async def test_the_default_grace_period_depends_on_the_job_and_on_the_reason(
+    kind, timeout_s, error, waits_s, autojump_clock
+):
+    cluster = Cluster("a", settings=Settings(shutdown_timeout_s=timeout_s))
+    schedule = Schedule(cluster)
+    (schedule.forever() if kind is None else schedule.every(days=1, **kind))(trio.sleep_forever)
+    with contextlib.suppress(type(error)):
+        async with cluster:
+            await trio.sleep(1)
+            began = trio.current_time()
+            raise error
+    assert waits_s == pytest.approx(trio.current_time() - began, abs=0.3)
+
+
+async def test_a_fixture_that_cancels_or_kills_its_peers_does_not_wait_for_the_whole_grace_period(autojump_clock):
+    async with trio.open_nursery() as nursery:
+        await nursery.start((cluster := Cluster("a")).run)
+        Schedule(cluster).every(days=1)(trio.sleep_forever)
+        await trio.sleep(1)
+        nursery.cancel_scope.cancel()
+    assert trio.current_time() < 4
+    async with Peers(1) as peers:
+        Schedule(peers["a"]).every(days=1)(trio.sleep_forever)
+        await trio.sleep(1)
+        began = trio.current_time()
+    assert trio.current_time() - began < 3
+
+
 async def test_the_grace_period_ends_with_the_lease_or_the_timeout(autojump_clock):
     async with running() as peers:
         Schedule(peers["a"]).every(days=1, name="work", grace_s=600)(trio.sleep_forever)
         Schedule(peers["b"]).every(days=1, name="limited", grace_s=600, timeout_s=20)(trio.sleep_forever)
         await trio.sleep(5)
         peers.network.isolate("a")
-        with trio.fail_after(10):
+        with trio.fail_after(11):
             await peers.shutdown("a")
         await peers.shutdown("b")
         assert trio.current_time() < 30
@@ -96,11 +138,11 @@ async def test_stop_waits_like_a_shutdown_and_a_run_that_returns_even_later_is_n
         @schedule.every(days=1, cut_off="repeat")
         async def work(run):
             with trio.CancelScope(shield=True):
-                await trio.sleep(20)
+                await trio.sleep(40)
 
         await trio.sleep(1)
         await schedule.stop()
-        assert 3 <= trio.current_time() < 4.5
+        assert 21 <= trio.current_time() < 22.5
         schedule.start()
         await trio.sleep(60)
         assert (["done"], []) == (outcomes(cluster), cluster.doctor())
@@ -297,7 +339,7 @@ class StallAfterClaim(trio.abc.Instrument):
     def after_task_step(self, task):
         # A stall before the grant has been confirmed would only make the holder renew the lease.
         if JobKeys("work").running in self.store and not self.store._replicator.lease_holders.ungranted:
-            self.clock.jump(6)
+            self.clock.jump(11)
             trio.lowlevel.remove_instrument(self)
 
 
@@ -337,3 +379,41 @@ async def test_a_permanent_task_that_loses_its_lease_at_the_claim_keeps_its_back
 
         assert 6 == len(starts)
         assert starts[5] - starts[4] >= 16 + 32
+
+
+@pytest.mark.parametrize("failures", [1, 2])
+async def test_a_requested_run_of_a_paused_job_is_the_retry_that_it_owes(failures, autojump_clock):
+    async with Cluster("a") as cluster:
+        runs = []
+
+        @Schedule(cluster).every(days=1, retries=5)
+        async def work(run):
+            runs.append((run.due, run.attempt))
+            await steer_job(cluster.store, "work", "pause")
+            if len(runs) <= failures:
+                raise OSError("the printer is offline")
+
+        for action in ("run", "resume"):
+            await trio.sleep(10)
+            assert (1 if action == "run" else 2) == len(runs)
+            await steer_job(cluster.store, "work", action)
+        await trio.sleep(10)
+
+        assert [(runs[0][0], attempt + 1) for attempt in range(failures + 1)] == runs
+
+
+async def test_a_run_with_the_default_lease_survives_five_seconds_without_a_leader(autojump_clock):
+    async with running() as peers:
+        cluster, began = peers.without(await peers.leader())[0], trio.Event()
+
+        @Schedule(cluster).every(days=1)
+        async def work():
+            began.set()
+            await trio.sleep(8)
+
+        await began.wait()
+        with peers.network.partitioned("a", "b", "c"):
+            await trio.sleep(5)
+        await trio.sleep(7)
+
+        assert ["done"] == outcomes(cluster)

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 
 import trio
 
+from replikv.recipes import Schedule
 from replikv.testing.simulator import Options
 from replikv.testing.simulator.expiry_invariants import KEY_PREFIX
 from replikv.testing.simulator.holders import expected_errors
@@ -215,6 +216,33 @@ def rollout(trial: Trial) -> None:
         if old.enabled:
             old.delete(gracefully=True)
         trial.wait(lambda: old not in trial.site.hosts, "the old pod's exit")
+
+
+@scenario("early-departure", "changing the membership", "became leader", **PODS, backup=True)
+def early_departure(trial: Trial) -> None:
+    """The leader's pod is replaced during a job, which writes after the pod has given up its vote."""
+    old, *_ = trial.start()
+    process, started = old.processes[0], []
+
+    async def report() -> None:
+        started.append(True)
+        while not process.stopping:  # noqa: ASYNC110
+            await trio.sleep(0.05)
+        await trio.sleep(1.0)
+        assert trial.victim or old.node_id not in trial.oracle.membership.voters, "the pod still votes"
+        with expected_errors(trial):
+            trial.acknowledged["report"] = await process.cluster.store.put("report", 1)
+
+    async def declare(_: Process) -> None:
+        Schedule(process.cluster).every(days=1, grace_s=1.4)(report)
+
+    process.spawn(declare)
+    trial.wait(lambda: started, "the job's start")
+    with trial.procedure():
+        old.delete(gracefully=True)
+        trial.wait(lambda: old not in trial.site.hosts, "the old pod's exit")
+        trial.site.add_host().enable()
+    assert trial.victim or "report" in trial.acknowledged
 
 
 @scenario("takeover-pods", "changing voters", **PODS, workers=2)
