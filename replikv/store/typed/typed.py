@@ -515,7 +515,7 @@ class TypedWatch[T](Watch[TypedChange[T]]):
 def typed_rows[Typed](
     stored: Scan | dict[str, bytes],
     scope: str,
-    decode: Callable[[str, bytes], Typed],
+    decode: Callable[[str, Any], Typed],
     on_error: Callable[[SchemaError], object] | None,
 ) -> Rows[Typed]:
     """Return the contents of a view that decodes each record or value, and passes invalid ones to ``on_error``."""
@@ -527,9 +527,9 @@ def typed_rows[Typed](
 
 def _decoded[Typed](
     scope_length: int,
-    decode: Callable[[str, bytes], Typed],
+    decode: Callable[[str, Any], Typed],
     on_error: Callable[[SchemaError], object] | None,
-    rows: Iterable[tuple[str, bytes]],
+    rows: Iterable[tuple[str, Any]],
 ) -> Generator[Typed]:
     """Decode each item. Pass each SchemaError to ``on_error``, or raise the first one if there is no callback."""
     for key, record in rows:

@@ -55,13 +55,13 @@ def with_unknown_fields(schema: Schema[Any], key: str, stored: Any, new: dict[st
         return new
     if stored == known or (unknown := _find(stored, known, schema.shape)) is None:
         return new
+    merged: dict[str, Any]
     try:
-        merged: dict[str, Any] = _merge(unknown, known, new, None)
-        if schema.shape or _reads_as(schema, key, merged, new) or not _reads_as(schema, key, new, new):
-            return merged
-        # Without a shape, a name may only seem unknown, like a former alias or another spelling of a dict's key.
-        ignored = {name for name in unknown.names() if _reads_as(schema, key, _merge(unknown, known, new, {name}), new)}
-        merged = _merge(unknown, known, new, ignored)
+        merged = _merge(unknown, known, new, None)
+        if schema.shape is None and not _reads_as(schema, key, merged, new) and _reads_as(schema, key, new, new):
+            # Without a shape, a name may only seem unknown, like a former alias or another spelling of a dict's key.
+            names = {one for one in unknown.names() if _reads_as(schema, key, _merge(unknown, known, new, {one}), new)}
+            merged = _merge(unknown, known, new, names)
     except MismatchError as exc:
         field = exc.field.removeprefix(".")
         message = f"{key!r} cannot be stored: {schema.record_class.__qualname__}.{field}: {exc.problem}"
@@ -129,7 +129,7 @@ def _merge(unknown: _Unknown, known: Any, new: Any, names: set[Any] | None) -> A
 
 def _same_items(old: Sequence[Any], new: Sequence[Any], unknown: _Unknown) -> Pairs:
     """Return the new position of each item that is still in a list. Raise MismatchError if that is ambiguous."""
-    if len(old) == len(new) and sum(map(operator.ne, old, new)) <= 1:  # the usual case, and much faster to detect
+    if len(old) == len(new) and sum(map(operator.ne, old, new, strict=True)) <= 1:  # a shortcut for the usual case
         return {at: at for at in unknown.inner}
     pairs = _equal_items([*map(_fingerprint, old)], [*map(_fingerprint, new)])
     gone, added = set(range(len(old))) - pairs.keys(), set(range(len(new))).difference(pairs.values())
