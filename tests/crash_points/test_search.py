@@ -8,6 +8,8 @@ from support.tiers import long, slow
 
 SAMPLE_EVERY = 24
 """CI tries one in this many points for each fault, spread evenly over the procedure."""
+SPARSE = {"early-departure": 72}
+"""A smaller sample is enough for a procedure whose steps are mostly those of another."""
 
 
 @pytest.mark.parametrize(
@@ -19,7 +21,8 @@ SAMPLE_EVERY = 24
 )
 def test_a_procedure_survives_a_fault_at_any_point(request, scenario, part):
     by_fault = cases(scenario, request.config.getoption("--replikv-seed", None) or DEFAULT_SEED)
-    sample = [case for each in by_fault.values() for case in each[SAMPLE_EVERY // 2 :: SAMPLE_EVERY]]
+    every = SPARSE.get(scenario, SAMPLE_EVERY)
+    sample = [case for each in by_fault.values() for case in each[every // 2 :: every]]
     chosen = sample if part == "sample" else by_fault[part]
 
     failures = [failure for case in chosen if (failure := run(case).failure)]

@@ -1,5 +1,6 @@
 """A process that shuts down gracefully lets the run in progress finish."""
 
+import os
 import signal
 
 import pytest
@@ -24,6 +25,7 @@ from harness.serving import (
 from support.polling import wait_until
 from support.tiers import long, slow
 
+from replikv.blocking import Cluster
 from replikv.jobs.state import JobHistory, JobKeys
 
 pytestmark = pytest.mark.posix("stops servers with signals to their process groups")
@@ -331,3 +333,51 @@ def test_a_deploy_waits_for_a_run_by_default_but_ctrl_c_and_reloaders_do_not(pro
     server.send_signal(number)
     server.wait(DEADLINE_S)
     assert ([] if is_aborted else [False]) == [end["aborted"] for end in project.notes("end", aborted=False)]
+
+
+ENDLESS_JOB = """
+    import asyncio, contextlib
+    from replikv import Settings
+    from replikv.blocking import Cluster
+    from replikv.blocking.recipes import Schedule
+
+    cluster = Cluster.from_env(settings=Settings(backup_interval_s=3600))
+    schedule = Schedule(cluster, ttl_s=600)
+
+    @schedule.every(days=1, grace_s=600)
+    def send_invoices(run):
+        note("run")
+        run.lost.wait(600)
+"""
+STOPPING_LIFESPAN = """
+    @contextlib.asynccontextmanager
+    async def lifespan(app):
+        async with cluster.aio.lifespan():
+            yield
+            await asyncio.to_thread(schedule.stop)
+"""
+
+
+@pytest.mark.parametrize(
+    ("parts", "command"),
+    [
+        slow((STOPPING_LIFESPAN, ASGI), UVICORN, id="schedule.stop"),
+        long((START, WSGI), f"{GUNICORN} --workers 2", id="gunicorn"),
+        long((START, WSGI), f"{GUNICORN} --preload", id="preload"),
+    ],
+)
+def test_a_server_that_is_killed_while_it_waits_for_a_run_has_written_a_backup(project, parts, command):
+    (location := project.directory / "backups").mkdir()
+    project.write(ENDLESS_JOB, *parts)
+    server = project.start(command, REPLIKV_BACKUP=str(location))
+    project.wait_for_notes("run")
+    project.get()
+    assert project.put("discount", 15)
+    before = set(location.glob("*.backup"))
+    server.terminate()
+    wait_until(lambda: set(location.glob("*.backup")) - before)
+    assert server.poll() is None
+    os.killpg(server.pid, signal.SIGKILL)
+
+    with Cluster.from_env(data_dir=project.directory / "new", backup=location) as restored:
+        assert 15 == restored.store["discount"]

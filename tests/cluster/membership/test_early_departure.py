@@ -94,7 +94,7 @@ async def test_one_of_two_pods_keeps_its_vote_until_a_third_has_joined(autojump_
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("busy", ["a", long("ab"), "abc"])
+@pytest.mark.parametrize("busy", ["a", long("ab"), long("abc")])
 async def test_jobs_keep_their_leases_if_all_pods_stop_together(autojump_clock, tmp_path, busy):
     """They can also write, unless only one pod is left. A new cluster restores what they wrote."""
     (location := tmp_path / "backups").mkdir()

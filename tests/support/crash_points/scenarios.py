@@ -220,7 +220,7 @@ def rollout(trial: Trial) -> None:
 
 @scenario("early-departure", "changing the membership", "became leader", **PODS, backup=True)
 def early_departure(trial: Trial) -> None:
-    """The leader's pod is replaced during a job, which writes after the pod has given up its vote."""
+    """The leader's pod is deleted during a job, which writes after the pod has given up its vote."""
     old, *_ = trial.start()
     process, started = old.processes[0], []
 
@@ -241,7 +241,6 @@ def early_departure(trial: Trial) -> None:
     with trial.procedure():
         old.delete(gracefully=True)
         trial.wait(lambda: old not in trial.site.hosts, "the old pod's exit")
-        trial.site.add_host().enable()
     assert trial.victim or "report" in trial.acknowledged
 
 
