@@ -11,7 +11,7 @@ import operator
 import sys
 from collections import defaultdict, deque
 from collections.abc import Hashable, Sequence
-from typing import Any
+from typing import Any, cast
 
 from replikv.errors import EncodingError, SchemaError
 from replikv.machine.values import encode_value
@@ -55,7 +55,6 @@ def with_unknown_fields(schema: Schema[Any], key: str, stored: Any, new: dict[st
         return new
     if stored == known or (unknown := _find(stored, known, schema.shape)) is None:
         return new
-    merged: dict[str, Any]
     try:
         merged = _merge(unknown, known, new, None)
         if schema.shape is None and not _reads_as(schema, key, merged, new) and _reads_as(schema, key, new, new):
@@ -66,7 +65,7 @@ def with_unknown_fields(schema: Schema[Any], key: str, stored: Any, new: dict[st
         field = exc.field.removeprefix(".")
         message = f"{key!r} cannot be stored: {schema.record_class.__qualname__}.{field}: {exc.problem}"
         raise SchemaError(message, key, field, None) from None
-    return merged
+    return cast("dict[str, Any]", merged)
 
 
 def _reads_as(schema: Schema[Any], key: str, stored: dict[str, Any], plain: dict[str, Any]) -> bool:
