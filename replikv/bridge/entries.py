@@ -23,9 +23,6 @@ __all__ = ["BlockEntry", "OpenBlocks"]
 
 PROTOCOL: Final = frozenset({"__enter__", "__exit__", "__aenter__", "__aexit__"})
 
-HANDING_OVER: Final = frozenset({"__enter__", "__aenter__", "pop_all"})
-"""The methods that let a function enter a block and leave the exit to another thread or task."""
-
 _entries: Final[ContextVar[tuple[BlockEntry, ...]]] = ContextVar("entries", default=())
 
 
@@ -36,17 +33,7 @@ class BlockEntry:
     holds that lock.
     """
 
-    __slots__ = (
-        "_exit_stack",
-        "_frame",
-        "_pid",
-        "_runner",
-        "enclosing",
-        "has_begun",
-        "has_timeout",
-        "kind",
-        "suspended",
-    )
+    __slots__ = ("_frame", "_pid", "_runner", "enclosing", "has_begun", "has_timeout", "kind")
 
     def __init__(self, kind: str, *, has_timeout: bool = False) -> None:
         self.has_timeout = has_timeout
@@ -57,22 +44,12 @@ class BlockEntry:
         stack = list(_stack(sys._getframe(1)))
         # The frame that contains the body, or None once the body has exited.
         self._frame = next((frame for frame in stack if not _enters_for_caller(frame)), None)
-        self._exit_stack = None if self._frame is None else _exit_stack(stack[stack.index(self._frame) - 1])
         # The current task, ``concurrent.futures`` job or thread. Other thread pools need no special case, because they
         # give each job its own context variables.
         jobs = (frame for frame in stack if frame.f_globals.get("__name__") == "concurrent.futures.thread")
         self._runner: object = asyncio_task() or next(jobs, threading.current_thread())
         self.enclosing = tuple(entry for entry in _entries.get() if entry._encloses(self, stack))
         """The records of the enclosing ``with`` blocks and calls, which were entered by the same thread or task."""
-        self.suspended = tuple(entry for entry in self.enclosing if entry._waits_for(self, stack))
-        """Those of the enclosing records whose blocks certainly cannot exit before this block or call does."""
-
-    def _waits_for(self, other: BlockEntry, stack: list[FrameType]) -> bool:
-        # A suspended generator or an ExitStack may have been passed to someone else, unless the caller still uses it.
-        frame = self._frame
-        if frame is None or not HANDING_OVER.isdisjoint(frame.f_code.co_names):
-            return False
-        return frame in stack if self._exit_stack is None else self._exit_stack is other._exit_stack
 
     def _encloses(self, other: BlockEntry, stack: list[FrameType]) -> bool:
         frame = self._frame
@@ -91,7 +68,7 @@ class BlockEntry:
 
     def end(self) -> None:
         """Record that the body has exited. Thread-safe."""
-        self._frame = self._runner = self._exit_stack = None
+        self._frame = self._runner = None
 
 
 class OpenBlocks[T]:
@@ -162,12 +139,6 @@ def _enters_for_caller(frame: FrameType) -> bool:
     If so, the body of the ``with`` statement is further up the call stack.
     """
     return _is_manager(frame) or (_is_generator(frame) and frame.f_back is not None and _is_manager(frame.f_back))
-
-
-def _exit_stack(frame: FrameType) -> object:
-    """Return the ExitStack or AsyncExitStack that is entering a block in this frame, if any."""
-    is_entering = frame.f_globals is vars(contextlib) and frame.f_code.co_name.startswith("enter_")
-    return frame.f_locals["self"] if is_entering else None
 
 
 def _is_generator(frame: FrameType) -> bool:

@@ -36,11 +36,6 @@ class User(Protocol):
         """The :class:`User` objects of the ``with`` blocks that enclose this block or call."""
         ...
 
-    @property
-    def suspended(self) -> Sequence[object]:
-        """Those of :attr:`enclosing` that no other task or thread can exit, so that they wait for this one."""
-        ...
-
 
 current_user: Final[ContextVar[User | None]] = ContextVar("current_user", default=None)
 """The asyncio or threaded caller on whose behalf this trio task runs, or None if the application uses trio directly."""

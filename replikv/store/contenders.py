@@ -37,7 +37,6 @@ from replikv.errors import (
 )
 from replikv.machine.record import lease_of, unpack_record
 from replikv.process.callers import check_may_wait, current_user, holder_and_enclosing
-from replikv.process.logs import get_logger
 from replikv.store.arguments import check_text
 from replikv.store.change import Change, Kind
 from replikv.store.entry import Entry
@@ -324,29 +323,22 @@ class Contenders:
     def _check_may_wait(self, token: int, limit: int, among: Collection[str] | None = None) -> None:
         """Raise RuntimeError if the caller itself has ``limit`` claims ahead of a token, and so would wait forever."""
         check_may_wait()
-        user, enclosing = current_user.get(), holder_and_enclosing()[1]
-
-        def is_blocked_by(holders: Sequence[object]) -> bool:
-            return limit <= sum(
-                claim.token < token
-                and (claim.key.startswith(self._prefix) if among is None else claim.key in among)
-                and claim.lease.remaining_s > 0  # otherwise, the key is about to expire
-                and run is self._store._link.latest()
-                and self._exists(claim)
-                for holder in holders
-                for run, claim in _joined.get(holder, ())
-            )
-
-        if not is_blocked_by(enclosing):
-            return
-        name, hint = self._prefix.rstrip("/"), "pass the result of the outer block to the code that needs it"
-        if user is None or is_blocked_by(user.suspended):
+        held = sum(
+            claim.token < token
+            and (claim.key.startswith(self._prefix) if among is None else claim.key in among)
+            and claim.lease.remaining_s > 0  # otherwise, the key is about to expire
+            and run is self._store._link.latest()
+            and self._exists(claim)
+            for holder in holder_and_enclosing()[1]
+            for run, claim in _joined.get(holder, ())
+        )
+        if held >= limit:
+            user = current_user.get()
             raise (_EndlessWaitError if user is not None and user.has_timeout else RuntimeError)(
-                f"this {'task' if user is None else user.kind} already holds {name}"
-                f"{f' {limit} times' if limit > 1 else ''}, so waiting for it would deadlock; {hint}"
+                f"this {'task' if user is None else user.kind} already holds {self._prefix.rstrip('/')}"
+                f"{f' {limit} times' if limit > 1 else ''}, so waiting for it would deadlock; pass the result of the"
+                " outer block to the code that needs it"
             )
-        hint = f"this waits forever, unless another task or thread exits the outer block; {hint}"
-        get_logger("cluster").warning("waiting for a lock that the caller holds", lock=name, hint=hint)
 
     async def wait_gone(self, keys: Collection[str]) -> None:
         """Wait until any of the given contender keys is deleted. This may return early, so check again afterwards.

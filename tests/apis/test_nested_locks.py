@@ -1,4 +1,4 @@
-"""A wait for a lock that the caller holds raises, but only if nobody else could release that lock."""
+"""A wait for a lock that the caller holds raises instead of hanging."""
 
 import asyncio
 import contextlib
@@ -127,44 +127,12 @@ def test_a_task_that_the_holder_started_waits():
     asyncio.run(main())
 
 
-def in_a_stack(lock, wait):
-    stack = contextlib.ExitStack()
-    stack.enter_context(lock)
-    wait(stack.close)
-
-
-def in_a_popped_stack(lock, wait):
-    with contextlib.ExitStack() as stack:
-        stack.enter_context(lock)
-        wait(stack.pop_all().close, stack.enter_context)
-
-
-def by_hand(lock, wait):
-    lock.__enter__()
-    wait(partial(lock.__exit__, None, None, None))
-
-
-def in_a_generator(lock, wait):
+def test_a_block_belongs_to_the_thread_that_entered_it(cluster):
     def hold():
-        with lock:
+        with cluster.lock("x"):
             yield
 
-    next(generator := hold())
-    wait(generator.close)
-
-
-@pytest.mark.parametrize("hold", [in_a_stack, in_a_popped_stack, by_hand, in_a_generator])
-def test_a_block_that_another_thread_may_exit_is_waited_for_with_a_warning(cluster, hold):
-    def warnings():
-        return [log["lock"] for log in logs if log["event"] == "waiting for a lock that the caller holds"]
-
-    def wait(release, enter=None):
-        other = threading.Thread(target=lambda: (wait_until(warnings), release()))
-        other.start()
-        with contextlib.ExitStack() as stack:
-            (enter or stack.enter_context)(cluster.lock("x"))
-        other.join()
-
-    with structlog.testing.capture_logs() as logs:
-        hold(cluster.lock("x"), wait)
-    assert ["locks/x"] == warnings()
+    with contextlib.closing(hold()) as generator:
+        next(generator)
+        with deadlock(), cluster.lock("x"):
+            pass
