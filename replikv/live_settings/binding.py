@@ -364,17 +364,18 @@ class Binding:
         That is due anyway if the key's value has changed. Nested objects with an ID in ``bound`` are not modified.
         """
         paths, assigned = [], False
-        for key in written:
-            if is_assigned(self.settings, self._shown.expected, path := self.paths[key]):
-                paths.append(path)
-                assigned = True
-            elif key in unchanged and isinstance(self.value_at(path), list | dict | set):  # as after ``+=``
-                paths.append(path)
-        for key in written:
-            self._template.restore(self.paths[key], bound)
-        with contextlib.suppress(Exception, SystemExit):  # the class no longer accepts a value that is in effect
+        # This runs the application's code, and the class may no longer accept a value that is in effect.
+        with contextlib.suppress(Exception, SystemExit):
+            for key in written:
+                if is_assigned(self.settings, self._shown.expected, path := self.paths[key]):
+                    paths.append(path)
+                    assigned = True
+                elif key in unchanged and isinstance(self.value_at(path), list | dict | set):  # as after ``+=``
+                    paths.append(path)
+            for key in written:
+                self._template.restore(self.paths[key], bound)
             fresh = self._template.remake(made, paths) if paths else made
-            if assigned or not all(same(self.value_at(path, fresh.settings), self.value_at(path)) for path in paths):
+            if assigned or any(self.value_at(path, fresh.settings) != self.value_at(path) for path in paths):
                 made, assigned = fresh, True
         if assigned:
             self._to_restore |= made.trace.affected_by({path[0] for path in paths})

@@ -5,12 +5,13 @@ from dataclasses import dataclass
 import pytest
 import trio
 from pydantic import BaseModel, Field, field_validator
-from support.clusters import peer_of, running
+from support.clusters import id_of, peer_of, running
 
 from replikv import Cluster, EncodingError, OutcomeUnknownError, SchemaError, UnavailableError
 from replikv.control.operations import Operations
-from replikv.machine.commands import encode_delete
+from replikv.machine.commands import encode_delete, encode_put
 from replikv.machine.envelope import CommandKind
+from replikv.machine.values import encode_value
 
 
 class Mail(BaseModel):
@@ -98,7 +99,7 @@ async def test_stored_text_cannot_be_incremented(cluster):
         await cluster.store.increment("s/size")
 
 
-async def test_a_ttl_applies_only_if_the_increment_creates_the_key(cluster):
+async def test_a_ttl_applies_only_if_the_increment_creates_the_key(cluster, autojump_clock):
     pool = cluster.bind("s/", Pool())
     assert [11, 12] == [await cluster.store.increment("s/size", ttl_s=ttl_s) for ttl_s in (2, 600)]
     await trio.sleep(3)
@@ -166,3 +167,18 @@ async def test_without_a_quorum_queued_increments_fail_in_time(autojump_clock):
             async with trio.open_nursery() as nursery:
                 for _ in range(3):
                     nursery.start_soon(increment)
+
+
+async def test_the_outcome_of_an_increment_that_lost_to_another_write_is_not_applied(autojump_clock):
+    async with running() as peers:
+        leader, (follower, _) = await peers.leader(), await peers.followers()
+        follower.bind("s/", Pool())
+        await follower.store.increment("s/size")
+        await trio.sleep(1)
+        peer_of(leader).propose_detached(CommandKind.MAP, encode_put(b"s/size", encode_value(20, 9)))
+        peers.network.cut(id_of(leader), id_of(follower))
+        with pytest.raises(OutcomeUnknownError) as caught:
+            await follower.store.increment("s/size")
+        peers.network.heal()
+        assert not await follower.outcome(caught.value.token)
+        assert 20 == await follower.store.get("s/size")

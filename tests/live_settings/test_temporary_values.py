@@ -132,7 +132,7 @@ async def test_a_lazy_lease_is_refused_too(cluster):
     assert {KEY: 15} == dict(cluster.store)
 
 
-async def test_other_keys_a_field_of_a_stored_object_and_attach_are_not_refused(cluster):
+async def test_other_keys_a_field_of_a_stored_object_and_attach_are_not_refused(cluster, autojump_clock):
     store = cluster.store
     await store.update({"docs/a": 1, "s/mail": {"host": "mx"}, KEY: 15})
     await store.put("docs/a", 2, ttl_s=2)
