@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 import trio
 
 from replikv.cluster.lifecycle import Lifecycle
-from replikv.cluster.workers.slots import TAKEOVER_S, open_lock
+from replikv.cluster.workers.slots import open_lock
 from replikv.errors import StorageError
 from replikv.etcd.urls import announced_urls
 from replikv.etcd.users import KEY_ROUNDS
@@ -35,6 +35,9 @@ from replikv.transport.addresses import Address, is_ip_address
 from replikv.transport.connection import close_inherited
 
 __all__ = ["Listening"]
+
+RETRY_S: Final = 0.1
+"""How often a standby tries to bind. This costs about 0.5% of a core, and gRPC clients wait longer to reconnect."""
 
 CLAIM_BYTES_MAX: Final = 64 * 1024
 
@@ -94,7 +97,7 @@ class Listening:
         while not self.listeners:
             check_at = trio.current_time() + self._peer.settings.connect_timeout_s
             while not self.listeners and trio.current_time() < check_at:
-                await trio.sleep(TAKEOVER_S)
+                await trio.sleep(RETRY_S)
                 with contextlib.suppress(OSError):
                     await self._bind()
             try:
@@ -138,7 +141,7 @@ class Listening:
                     raise
             else:
                 return
-            await trio.sleep(TAKEOVER_S)
+            await trio.sleep(RETRY_S)
 
     async def _bind(self) -> None:
         """Bind all of the IP addresses that the system supports, or none of them. Raises OSError."""
@@ -172,8 +175,9 @@ class Listening:
             self._finding = ""
             return
         difference = "different options" if server.options else "unknown options, probably from an older release"
+        address = Address(server.hosts[0], self._port)
         self._report(
-            f"{server.node_id} serves etcd clients at {self.address} with {difference}, so the users and other options"
+            f"{server.node_id} serves etcd clients at {address} with {difference}, so the users and other options"
             f" of {self._peer.node_id} are not in effect; finish the deploy, or stop the process that is out of date"
         )
 

@@ -79,8 +79,9 @@ def test_further_peers_join_and_serve_the_same_map(tmp_path):
 def test_a_port_in_use_exits_with_1_and_names_the_address(tmp_path, capsys):
     with running_peer("--data-dir", tmp_path / "a") as (_, address):
         assert 1 == main(["run", "--data-dir", str(tmp_path / "b"), "--etcd", address])
-    expected = f"replikv run: the etcd gateway cannot listen on {address}: Address already in use\n"
-    assert expected == capsys.readouterr().err
+    expected = f"replikv run: the etcd gateway cannot listen on {address}: Address already in use; "
+    advice = "stop the program or gateway that has it, or choose a different port\n"
+    assert expected + advice == capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
