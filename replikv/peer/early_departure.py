@@ -17,6 +17,7 @@ from typing import Final
 
 import trio
 
+from replikv.errors import ClusterClosedError
 from replikv.peer.membership.announcements import Announcements, announced_with
 from replikv.peer.membership.attributes import COPIES, LEARNER, is_permanent_learner
 from replikv.peer.membership.copies import COPIES_MIN
@@ -45,7 +46,8 @@ async def depart_early(
         return
     is_durable = admission.own_kind.is_durable
     # The announcement outlasts the scope, because withdrawing it would compete with the final demotion.
-    with contextlib.nullcontext() if is_durable else announcements.announcing(FINISHING):
+    announcing = contextlib.nullcontext() if is_durable else announcements.announcing(FINISHING)
+    with contextlib.suppress(ClusterClosedError), announcing:  # if a component failed, its task raises the cause
         with scope:
             await trio.sleep(0 if at_once else NOTICE_TIMEOUTS * settings.election_timeout_s)
             has_transferred = False  # only once, because a transfer pauses writes, and may reach a peer that stops too

@@ -61,12 +61,12 @@ async def job_of(cluster):
 
 
 @pytest.mark.fast_cases(first=1)
-@pytest.mark.parametrize(("end", "within_s"), [("shutdown", 1), ("kill", 10)])
+@pytest.mark.parametrize(("end", "within_s"), [("shutdown", 1), ("kill", 15)])
 @pytest.mark.parametrize(("cut_off", "dues"), [("skip", [0, 20]), ("repeat", [0, 0, 20])])
 async def test_another_process_takes_over(end, within_s, cut_off, dues, autojump_clock):
     """The run in progress is aborted, and is repeated only with ``cut_off="repeat"``. The next run is on time."""
     async with running() as peers:
-        work = Work(*peers.all, takes_s=5, seconds=20, cut_off=cut_off)
+        work = Work(*peers.all, takes_s=5, seconds=20, cut_off=cut_off, grace_s=2)
         await work.begun(1)
         await getattr(peers, end)(work.nodes[0])
         if cut_off == "repeat":

@@ -30,7 +30,7 @@ def full_voters(driver: Driver) -> list[str]:
     ]
 
 
-async def report_full_disk(driver: Driver, greet: Callable[[str], Awaitable[None]]) -> None:
+async def report_full_disk(driver: Driver, greet: Callable[[str], Awaitable[object]]) -> None:
     """Greet the connected members now that the disk is full, and again once it has space. Then return."""
     is_full, remaining = True, GREETINGS
     while is_full or remaining:
