@@ -203,6 +203,7 @@ class Generates:
         *(contextlib.contextmanager(generator), contextlib.asynccontextmanager(async_generator)),
         lambda tx: tx.put("b", 1) or generator(tx),
         lambda tx: (tx.put(key, 1) for key in "ab"),
+        lambda tx: map(tx.put, "ab", (1, 2), strict=True),
     ],
 )
 async def test_a_generator_is_refused_however_it_is_wrapped(store, function):

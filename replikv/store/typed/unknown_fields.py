@@ -5,21 +5,28 @@ This works on plain data, so it is the same for every kind of class. It compares
 - *stored* is the data in the map.
 - *known* is that data after a round trip through the class. Any field that it lacks is unknown.
 - *new* is the data to write. How it differs from *known* is what the application changed.
+
+Invariant: an item of a list never gets the fields of another item. Its position says nothing about its identity, so an
+item that was changed is recognized by its ``id`` field or not at all.
 """
 
-import operator
+import functools
 import sys
-from collections import defaultdict, deque
+import typing
+from collections import Counter, defaultdict, deque
 from collections.abc import Hashable, Sequence
-from typing import Any, cast
+from typing import Any, Final, cast
 
 from replikv.errors import EncodingError, SchemaError
+from replikv.introspection.fields import fields_of, library_of, types_in
 from replikv.machine.values import encode_value
 from replikv.store.typed.schema import VERSION_ENTRY, Schema
-from replikv.store.typed.shapes import MismatchError, RecordShape, Shape
+from replikv.store.typed.shapes import MismatchError, RecordShape, Shape, TupleShape
 
 __all__ = ["with_unknown_fields"]
 
+
+ID_FIELD: Final = "id"
 
 type Pairs = dict[int, int]
 """Maps an item's position in one list to its position in another."""
@@ -28,9 +35,11 @@ type Pairs = dict[int, int]
 class _Unknown:
     """The unknown fields of a dict or list, and of the containers in it."""
 
-    __slots__ = ("fields", "inner")
+    __slots__ = ("fields", "inner", "is_tuple")
 
-    def __init__(self, fields: dict[Any, Any], inner: dict[Any, _Unknown]) -> None:
+    def __init__(self, fields: dict[Any, Any], inner: dict[Any, _Unknown], is_tuple: bool) -> None:
+        self.is_tuple = is_tuple
+        """Whether this is a tuple of fixed length, whose positions are like the names of fields."""
         self.fields = fields
         self.inner = inner
         """The containers that have unknown fields, by their key or position in the known form."""
@@ -45,7 +54,7 @@ def with_unknown_fields(schema: Schema[Any], key: str, stored: Any, new: dict[st
     Only a valid record of the schema's own version has fields to keep. In an older version, an unknown field is one
     that the class has dropped since, and the fields of a newer version may mean something else.
 
-    Raises SchemaError if a list has changed so much that its unknown fields could end up in the wrong items.
+    Raises SchemaError if an item with unknown fields may have been either changed or replaced.
     """
     if not schema.ignore_unknown or type(stored) is not dict or stored.get(VERSION_ENTRY) != schema.version:
         return new
@@ -55,12 +64,13 @@ def with_unknown_fields(schema: Schema[Any], key: str, stored: Any, new: dict[st
         return new
     if stored == known or (unknown := _find(stored, known, schema.shape)) is None:
         return new
+    merge = functools.partial(_merge, schema.record_class, unknown, known, new)
     try:
-        merged = _merge(unknown, known, new, None)
+        merged = merge(None)
         if schema.shape is None and not _reads_as(schema, key, merged, new) and _reads_as(schema, key, new, new):
             # Without a shape, a name may only seem unknown, like a former alias or another spelling of a dict's key.
-            names = {one for one in unknown.names() if _reads_as(schema, key, _merge(unknown, known, new, {one}), new)}
-            merged = _merge(unknown, known, new, names)
+            names = {one for one in unknown.names() if _reads_as(schema, key, merge({one}), new)}
+            merged = merge(names)
     except MismatchError as exc:
         field = exc.field.removeprefix(".")
         message = f"{key!r} cannot be stored: {schema.record_class.__qualname__}.{field}: {exc.problem}"
@@ -89,7 +99,8 @@ def _find(stored: Any, known: Any, shape: Shape | None) -> _Unknown | None:
         pairs = _equal_items(signatures[len(stored) :], signatures[: len(stored)])
         if len(stored) == len(known):  # a validator has changed the remaining items
             rest = sorted(set(range(len(stored))).difference(pairs.values()))
-            pairs |= zip([at for at in range(len(known)) if at not in pairs], rest, strict=True)
+            changed = zip([at for at in range(len(known)) if at not in pairs], rest, strict=True)
+            pairs |= {at: of for at, of in changed if len(rest) == 1 or _id_of(known[at]) == _id_of(stored[of])}
     else:
         return None
     inner = {
@@ -97,10 +108,10 @@ def _find(stored: Any, known: Any, shape: Shape | None) -> _Unknown | None:
         for at, source in pairs.items()
         if _is_container(known[at]) and (found := _find(stored[source], known[at], shape and shape.part(source)))
     }
-    return _Unknown(fields, inner) if fields or inner else None
+    return _Unknown(fields, inner, isinstance(shape, TupleShape)) if fields or inner else None
 
 
-def _merge(unknown: _Unknown, known: Any, new: Any, names: set[Any] | None) -> Any:
+def _merge(root: type, unknown: _Unknown, known: Any, new: Any, names: set[Any] | None) -> Any:
     """Return a copy of ``new`` with the unknown fields, or with only those that have one of the given names."""
     merged: Any
     if type(known) is dict and type(new) is dict:
@@ -110,41 +121,77 @@ def _merge(unknown: _Unknown, known: Any, new: Any, names: set[Any] | None) -> A
                 merged.setdefault(name, item)
         pairs = {name: name for name in unknown.inner if name in new}
     elif _is_list(known) and _is_list(new):
-        merged, pairs = list(new), _same_items(known, new, unknown)
+        merged = list(new)
+        pairs = {at: at for at in range(len(new))} if unknown.is_tuple else _same_items(known, new, unknown)
     else:
         return new
     for source, inner in unknown.inner.items():
-        if source in pairs:
+        if source in pairs and not _is_other_record(root, inner, known[source], new[pairs[source]]):
             at = pairs[source]
             try:
-                merged[at] = _merge(inner, known[source], new[at], names)
+                merged[at] = _merge(root, inner, known[source], new[at], names)
             except MismatchError as exc:
                 raise exc.inside(f".{at}" if isinstance(at, str) else f"[{at!r}]") from None
     return merged
 
 
-# -- the identity of a list's items ------------------------------------------------------------------------------------
+# -- the identity of nested records ------------------------------------------------------------------------------------
+
+
+def _is_other_record(root: type, unknown: _Unknown, old: Any, new: Any) -> bool:
+    """Return whether a record has been replaced by one with a different ID, or by another member of a union."""
+    if type(old) is not dict or type(new) is not dict:
+        return False
+    if None not in (ids := (_id_of(old), _id_of(new))) and ids[0] != ids[1]:
+        return True
+    if any(name in old and old[name] == tag != new.get(name) for name, tag in _tags_in(root)):
+        return True
+    # Only pydantic allows a union of records without tags, and its members then differ in their fields.
+    is_untagged = bool(unknown.fields) and library_of(root) == "pydantic"
+    return is_untagged and not (old.keys() <= new.keys() or new.keys() <= old.keys())
+
+
+@functools.lru_cache(256)
+def _tags_in(root: type) -> list[tuple[str, object]]:
+    """Return the name and value of each field that is constant in a nested class, and so tells it from the others."""
+    tags: list[tuple[str, object]] = []
+    for kind in types_in(root) if library_of(root) in {"pydantic", "msgspec"} else ():
+        if library_of(kind) == "msgspec" and (config := kind.__struct_config__).tag_field:
+            tags.append((config.tag_field, config.tag))
+        for field in fields_of(kind).values() if library_of(kind) == "pydantic" else ():
+            values = typing.get_args(field.annotation)
+            if typing.get_origin(field.annotation) is typing.Literal and len(values) == 1:
+                tags.append((field.argument, getattr(values[0], "value", values[0])))
+    return tags
+
+
+def _id_of(item: Any) -> Hashable | None:
+    value = item.get(ID_FIELD) if type(item) is dict else None
+    return None if value is None or _is_container(value) else _fingerprint(value)
 
 
 def _same_items(old: Sequence[Any], new: Sequence[Any], unknown: _Unknown) -> Pairs:
     """Return the new position of each item that is still in a list. Raise MismatchError if that is ambiguous."""
-    if len(old) == len(new) and sum(map(operator.ne, old, new, strict=True)) <= 1:  # a shortcut for the usual case
+    if old == new:
         return {at: at for at in unknown.inner}
     pairs = _equal_items([*map(_fingerprint, old)], [*map(_fingerprint, new)])
-    gone, added = set(range(len(old))) - pairs.keys(), set(range(len(new))).difference(pairs.values())
-    if not added or gone.isdisjoint(unknown.inner):
-        return pairs
-    if gone == added and len(gone) == 1:  # one item was edited in place
-        return pairs | {at: at for at in gone}
-    if identified := _identified(old, new):
-        return identified
-    if gone.isdisjoint(added):  # items were removed in one place, and others added in another
-        return pairs
-    raise MismatchError(
-        "its items have fields that this class does not define, and the list has changed too much to tell which item"
-        " each belongs to: change one item per write, give the items an ID field, or discard those fields with the"
-        " typed map's put()"
-    )
+    gone = [at for at in range(len(old)) if at not in pairs]
+    added: defaultdict[Hashable, list[int]] = defaultdict(list)
+    for at in set(range(len(new))).difference(pairs.values()):
+        added[_id_of(new[at])].append(at)
+    counts = Counter(_id_of(old[at]) for at in gone)
+    for at in unknown.inner.keys() & gone if added else ():
+        own = _id_of(old[at])
+        places = added.get(own, [])
+        if own is None or (places and len(places) + counts[own] > 2):
+            raise MismatchError(
+                "an item has fields that this class does not define, and may have been either changed or replaced:"
+                f" give each item a unique field named {ID_FIELD!r}, remove and add items in separate writes, or"
+                " discard those fields with the typed map's put()"
+            )
+        if places:
+            pairs[at] = places[0]
+    return pairs
 
 
 def _equal_items(old: Sequence[Hashable], new: Sequence[Hashable]) -> Pairs:
@@ -155,20 +202,6 @@ def _equal_items(old: Sequence[Hashable], new: Sequence[Hashable]) -> Pairs:
         if at not in pairs:
             places[item].append(at)
     return pairs | {at: places[item].popleft() for at, item in enumerate(old) if at not in pairs and places[item]}
-
-
-def _identified(old: Sequence[Any], new: Sequence[Any]) -> Pairs | None:
-    """Pair the records of two lists by their IDs. Return None if they have no ID, or several that disagree.
-
-    An ID is a field that is unique in each list, and whose values in the shorter list all occur in the longer one.
-    """
-    found = []
-    for name in _shared_fields([*old, *new]):
-        before, after = ({_fingerprint(item[name]): at for at, item in enumerate(items)} for items in (old, new))
-        pairs = {at: after[value] for value, at in before.items() if value in after}
-        if (len(before), len(after), len(pairs)) == (len(old), len(new), min(len(old), len(new))):
-            found.append(pairs)
-    return found[0] if found and all(pairs == found[0] for pairs in found) else None
 
 
 def _signatures(items: Sequence[Any]) -> list[Hashable]:

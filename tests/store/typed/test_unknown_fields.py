@@ -2,6 +2,7 @@
 
 import dataclasses
 from pathlib import PurePosixPath
+from typing import Literal
 
 import attrs
 import msgspec
@@ -21,11 +22,6 @@ V1 = {"schema-version": 1}
 class Line:
     count: int
     sku: str
-
-
-@dataclasses.dataclass
-class Order:
-    lines: list[Line]
 
 
 async def compare_and_set(typed, key, value):
@@ -55,7 +51,7 @@ LIBRARIES = {
 async def test_unknown_fields_are_kept_at_any_depth(store, write, library):
     """They go away with their record, and a new record gets none."""
     part = LIBRARIES[library]("Part", {"n": int})
-    fields = {"one": part, "gone": part | None, "named": dict[str, part], "many": list[part], "pair": tuple[int, part]}
+    fields = {"one": part, "gone": part | None, "named": dict[str, part], "many": list[part]}
     whole = LIBRARIES[library]("Whole", fields)
 
     def stored(n, more):
@@ -65,50 +61,93 @@ async def test_unknown_fields_are_kept_at_any_depth(store, write, library):
         "k",
         V1
         | {"one": stored(1, "a"), "gone": stored(1, "b"), "named": {"x": stored(1, "c"), "y": stored(1, "d")}}
-        | {"many": [stored(1, "e"), stored(2, "f")], "pair": [0, stored(1, "g")], "top": [None]},
+        | {"many": [stored(1, "e"), stored(2, "f")], "top": [None]},
     )
-    two, three = part(n=2), part(n=3)
-    new = whole(one=two, gone=None, named={"x": two, "z": two}, many=[three, two], pair=(0, two))
+    two = part(n=2)
+    new = whole(one=two, gone=None, named={"x": two, "z": two}, many=[two])
     await write(store.typed("", whole, ignore_unknown=True), "k", new)
     assert (
         V1
         | {"one": stored(2, "a"), "gone": None, "named": {"x": stored(2, "c"), "z": {"n": 2}}}
-        | {"many": [stored(3, "e"), stored(2, "f")], "pair": [0, stored(2, "g")], "top": [None]}
+        | {"many": [stored(2, "f")], "top": [None]}
     ) == store["k"]
 
 
-def lines(text):
-    return [Line(int(word[0]), word[1]) for word in text.split()]
+def lines(text, kind=Line):
+    return [kind(int(word[0]), word[1]) for word in text.split()]
 
 
+@pytest.mark.parametrize("name", ["id", "sku"])
 @pytest.mark.parametrize(
-    ("before", "after", "origins"),
+    ("before", "after", "origins", "needs_id"),
     [
-        pytest.param("1a 1b 1c", "1c 1a 1b", [2, 0, 1], id="reordered"),
-        pytest.param("1a 1b 1c", "1b 1c", [1, 2], id="removed"),
-        pytest.param("1a 1b", "1c 1a 1b", [None, 0, 1], id="inserted"),
-        pytest.param("1a 1b", "1a 2c", [0, 1], id="one edited in place"),
-        pytest.param("1a 1a", "2a 1a", [0, 1], id="a duplicate edited"),
-        pytest.param("1a 2b", "2a 3b", [0, 1], id="all edited"),
-        pytest.param("1a 2b 3c", "2b 3c 4a", [1, 2, 0], id="edited and moved"),
-        pytest.param("1a 1b", "1a 2b 1c", [0, 1, None], id="edited and appended"),
-        pytest.param("1a 1b 1c", "1b 1c 1d", [1, 2, None], id="sliding window"),
-        pytest.param("1a 1b", "", [], id="emptied"),
-        pytest.param("1a 1b", "1c 1d", None, id="all replaced"),
-        pytest.param("1a 2b", "2a 1b", None, id="either field could be the ID"),
+        pytest.param("1a 1b 1c", "1c 1a 1b", [2, 0, 1], False, id="reordered"),
+        pytest.param("1a 1b 1c", "1b 1c", [1, 2], False, id="removed"),
+        pytest.param("1a 1b", "1c 1a 1b", [None, 0, 1], False, id="inserted"),
+        pytest.param("1a 1b", "", [], False, id="emptied"),
+        pytest.param("1a 1b", "1a 1c", [0, None], True, id="one replaced"),
+        pytest.param("1a 1b", "1c 1d", [None, None], True, id="all replaced"),
+        pytest.param("1a 1a", "2a 1a", [0, 1], True, id="a duplicate edited"),
+        pytest.param("1a 2b", "2a 1b", [0, 1], True, id="all edited"),
+        pytest.param("1a 2b 3c", "1d 2a 3b", [None, 0, 1], True, id="a ranking"),
+        pytest.param("1a 1b 1c", "1n 1a 2b", [None, 0, 1], True, id="edited in a sliding window"),
+        pytest.param("1a 2a", "3a 4a", None, True, id="IDs that are not unique"),
     ],
 )
-async def test_the_fields_of_a_list_item_follow_that_item(store, before, after, origins):
-    stored = [dataclasses.asdict(line) | {"origin": at} for at, line in enumerate(lines(before))]
+async def test_the_fields_of_a_list_item_follow_that_item(store, name, before, after, origins, needs_id):
+    line = dataclasses.make_dataclass("Line", [("count", int), (name, str)])
+    order = dataclasses.make_dataclass("Order", [("lines", list[line])])
+    stored = [dataclasses.asdict(each) | {"origin": at} for at, each in enumerate(lines(before, line))]
     await store.put("k", V1 | {"lines": stored})
-    orders = store.typed("", Order, ignore_unknown=True)
-    if origins is None:
-        with pytest.raises(SchemaError, match=r"Order\.lines: .* change one item per write"):
-            await replace(orders, "k", Order(lines(after)))
+    orders = store.typed("", order, ignore_unknown=True)
+    if origins is None or (needs_id and name != "id"):
+        with pytest.raises(SchemaError, match=r"Order\.lines: .* a unique field named 'id'"):
+            await replace(orders, "k", order(lines(after, line)))
         assert stored == store["k"]["lines"]
     else:
-        await replace(orders, "k", Order(lines(after)))
-        assert (lines(after), origins) == (orders["k"].lines, [line.get("origin") for line in store["k"]["lines"]])
+        await replace(orders, "k", order(lines(after, line)))
+        assert lines(after, line) == orders["k"].lines
+        assert origins == [each.get("origin") for each in store["k"]["lines"]]
+
+
+async def test_a_fixed_tuple_keeps_the_fields_at_each_position(store):
+    pair = dataclasses.make_dataclass("Pair", [("pair", tuple[int, Line])])
+    await store.put("k", V1 | {"pair": [0, {"count": 1, "sku": "a", "more": 1}]})
+    await transact(store.typed("", pair, ignore_unknown=True), "k", pair((1, Line(2, "a"))))
+    assert [1, {"count": 2, "sku": "a", "more": 1}] == store["k"]["pair"]
+
+
+def tagged_models():
+    return [pydantic.create_model(tag, kind=(Literal[tag], tag), number=int) for tag in ("card", "bank")]
+
+
+def untagged_models():
+    return [pydantic.create_model(name, **{name: (int, 0)}, number=int) for name in ("expiry", "branch")]
+
+
+def tagged_structs():
+    return [msgspec.defstruct(tag, [("number", int)], tag=tag) for tag in ("card", "bank")]
+
+
+@pytest.mark.parametrize("members", [tagged_models, untagged_models, tagged_structs])
+async def test_another_member_of_a_union_does_not_inherit_the_fields(store, members):
+    card, bank = members()
+    account = LIBRARIES["msgspec" if members is tagged_structs else "pydantic"]("Account", {"pay": card | bank})
+    accounts = store.typed("", account, ignore_unknown=True)
+    await accounts.put("k", account(pay=card(number=1)))
+    await store.put("k", V1 | {"pay": store["k"]["pay"] | {"verified": True}})
+    await transact(accounts, "k", account(pay=card(number=2)))
+    assert store["k"]["pay"]["verified"]
+    await transact(accounts, "k", account(pay=bank(number=2)))
+    assert "verified" not in store["k"]["pay"]
+
+
+async def test_a_nested_record_with_another_id_does_not_inherit_the_fields(store):
+    card = dataclasses.make_dataclass("Card", [("id", int)])
+    account = dataclasses.make_dataclass("Account", [("card", card)])
+    await store.put("k", V1 | {"card": {"id": 1, "token": "t"}})
+    await transact(store.typed("", account, ignore_unknown=True), "k", account(card(2)))
+    assert {"id": 2} == store["k"]["card"]
 
 
 async def test_a_set_keeps_the_fields_of_its_elements_in_any_stored_order(store):
