@@ -163,7 +163,7 @@ def _encode_checked(value: object, bytes_max: int) -> bytes:
     validator = _Validator(bytes_max)
     validator.check(value)
     try:
-        data = cbor2.dumps(value, encoders=validator.encoders or None)
+        data = cbor2.dumps(value, encoders=validator.encoders or None, default=_encode_date)
     except UnicodeEncodeError as exc:
         raise _lone_surrogate(exc) from exc
     except Exception as exc:  # a custom tzinfo may raise anything
@@ -250,8 +250,8 @@ class _Validator:
             self._grow(_BYTES_MIN[kind] - 1)
             if isinstance(item, decimal.Decimal):
                 bits = 4 * self._decimal(item)
-            elif kind in _DATE_ENCODERS:
-                self.encoders[type(item)] = _DATE_ENCODERS[kind]
+            elif isinstance(item, dates.datetime) and _is_naive(item):
+                self.encoders[type(item)] = _encode_date
         if hashed:
             self._count_key(bits)
 
@@ -281,21 +281,26 @@ class _Validator:
             )
 
 
+def _is_naive(value: dates.datetime) -> bool:
+    try:
+        return value.utcoffset() is None
+    except Exception as exc:  # a custom tzinfo may raise anything
+        raise EncodingError(f"a datetime's tzinfo raised an exception: {_reason(exc)}") from exc
+
+
 def _needs_text(value: decimal.Decimal) -> bool:
     """Return whether the value is infinite, NaN or negative zero, which tag 4 (mantissa and exponent) cannot encode."""
     return not value.is_finite() or (value.is_zero() and value.is_signed())
 
 
-def _encode_datetime(encoder: cbor2.CBOREncoder, value: dates.datetime) -> None:
-    text = value.isoformat()
-    if value.utcoffset() is None:
-        encoder.encode_semantic(_NAIVE_DATETIME_TAG, text)
-    else:
-        encoder.encode_semantic(_DATETIME_TAG, text.replace("+00:00", "Z"))
-
-
 def _encode_date(encoder: cbor2.CBOREncoder, value: dates.date) -> None:
-    encoder.encode_semantic(_DATE_TAG, value.isoformat())
+    """Encode a naive datetime, or a date or datetime whose class cbor2 does not recognize."""
+    if not isinstance(value, dates.datetime):
+        encoder.encode_semantic(_DATE_TAG, value.isoformat())
+    elif _is_naive(value):
+        encoder.encode_semantic(_NAIVE_DATETIME_TAG, value.isoformat())
+    else:
+        encoder.encode_semantic(_DATETIME_TAG, value.isoformat().replace("+00:00", "Z"))
 
 
 def _encode_decimal(encoder: cbor2.CBOREncoder, value: decimal.Decimal) -> None:
@@ -303,9 +308,6 @@ def _encode_decimal(encoder: cbor2.CBOREncoder, value: decimal.Decimal) -> None:
         encoder.encode_semantic(_DECIMAL_TEXT_TAG, str(value))
     else:
         encoder.encode_decimal(value)
-
-
-_DATE_ENCODERS: Final[dict[type, Any]] = {dates.datetime: _encode_datetime, dates.date: _encode_date}
 
 
 # -- decoding ----------------------------------------------------------------------------------------------------------
