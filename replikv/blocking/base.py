@@ -155,8 +155,9 @@ class RecipeWrapper[WrappedT](Wrapper[WrappedT]):
         kwargs: dict[str, Any],
         stall_timeout_s: float,
     ) -> Any:
-        entry = BlockEntry("thread", has_timeout=timeout_s is not None)
-        return self._caller.call(timeout_s, run_as, (entry, function, args, kwargs), stall_timeout_s=stall_timeout_s)
+        return self._caller.call(
+            timeout_s, run_as, (BlockEntry("thread"), function, args, kwargs), stall_timeout_s=stall_timeout_s
+        )
 
 
 class SharedBlock[WrappedT, T](Wrapper[WrappedT]):

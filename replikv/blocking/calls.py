@@ -158,7 +158,7 @@ class Caller(BaseCaller):
             cause = f": {stall}" if stall else ""
             raise TimeoutError(f"timed out after {timeout_s:g} s{cause}; if this was a write, it may still take effect")
         if isinstance(call.error, RunStopped) and (stop := stop_of_thread()) is not None:
-            raise stop.error_for_call(timeout_s)
+            raise stop.error_for_call()
         raise call.error
 
     def next(
@@ -168,7 +168,7 @@ class Caller(BaseCaller):
         stop = stop_of_thread()
         while True:
             if stop is not None and stop.is_due:
-                raise stop.error_for_call(timeout_s)
+                raise stop.error_for_call()
             with contextlib.suppress(IndexError):  # another thread may take the last item
                 return inbox.items.popleft()
             with listening() if timeout_s is None else contextlib.nullcontext():
@@ -288,7 +288,7 @@ class ThreadBlock[T](MustEnter, AbstractContextManager[T]):
         caller = self._caller
         caller.check(self._timeout_s)
         lost = self._lost or LostEvent(lambda: block.remaining_s())  # noqa: PLW0108  # block is assigned below
-        self._entry = BlockEntry("thread", has_timeout=self._timeout_s is not None)
+        self._entry = BlockEntry("thread")
         stop = stop_of_thread() if self._is_stoppable else None
         block: Block = Block(caller.peer_loop, self._manager, lost.set, stop)
         self._block = block

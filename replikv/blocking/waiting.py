@@ -91,7 +91,7 @@ class LostEvent(ExpiringEvent):
                 if self._should_stop_waiting():
                     return self.is_set()
                 if stop is not None and stop.is_due and not self.is_set():  # this event may be ``run.lost`` itself
-                    raise stop.error_for_call(None)
+                    raise stop.error_for_call()
                 exit_if_only_listeners_remain()
         return True
 

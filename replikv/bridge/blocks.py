@@ -19,7 +19,7 @@ from replikv.errors import ClusterClosedError, OutcomeUnknownError, ReplikvError
 from replikv.peer.requests.outcomes import Outcome
 from replikv.process.callers import current_user, may_wait, repeatable, without_waiting
 from replikv.process.holders import Holder
-from replikv.process.stopping import RunStop, RunStopped, serving
+from replikv.process.stopping import RunStop, serving
 from replikv.store.leases import Lease, held_leases
 from replikv.store.lowlevel.leases import expiry_of, holder_of, until_lost_s
 
@@ -165,7 +165,7 @@ class Block:
         expiry = self.expiry() if error is None or lost else None
         if lost or expiry is not None:
             self.leave(BodyEnd.LOST)
-        elif isinstance(error, Exception) and not isinstance(error, RunStopped):
+        elif isinstance(error, Exception):
             self.leave(BodyEnd.FAILED, error)
         else:
             self.leave(BodyEnd.DONE if error is None else BodyEnd.CANCELLED)

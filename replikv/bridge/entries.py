@@ -33,10 +33,9 @@ class BlockEntry:
     holds that lock.
     """
 
-    __slots__ = ("_frame", "_pid", "_runner", "enclosing", "has_begun", "has_timeout", "kind")
+    __slots__ = ("_frame", "_pid", "_runner", "enclosing", "has_begun", "kind")
 
-    def __init__(self, kind: str, *, has_timeout: bool = False) -> None:
-        self.has_timeout = has_timeout
+    def __init__(self, kind: str) -> None:
         self.kind = kind
         """The application's unit of concurrency: "thread" or "task"."""
         self.has_begun = False

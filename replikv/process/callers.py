@@ -28,8 +28,6 @@ class User(Protocol):
     """Either "thread" or "task"."""
     has_begun: bool
     """Whether the body of the block has started. A caller can give up after the trio task has entered the block."""
-    has_timeout: bool
-    """Whether the caller passed ``timeout_s``."""
 
     @property
     def enclosing(self) -> Sequence[object]:

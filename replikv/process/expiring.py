@@ -29,6 +29,8 @@ class ExpiringEvent(threading.Event):
         self._pid = os.getpid()
         self.callbacks: set[Callable[[], None]] = set()
         """Functions that :meth:`set` calls, in whichever thread it is called. They must not block or raise."""
+        self.is_seen = False
+        """Whether a job's function has found the event set. Only the subclass behind ``run.lost`` keeps track."""
 
     def set(self) -> None:
         """Set the event."""

@@ -4,7 +4,8 @@ A thread cannot be cancelled, but its waits for an item, a change or a lock happ
 either serves a call to ``replikv.blocking`` or was started by ``trio.from_thread.run``. Only the wait itself is
 cancelled, so a call that needs nothing but the cluster's response, such as a write, works as before.
 
-Invariant: once ``run.lost`` is set, such a task neither waits for others nor hands over an item or a change.
+Invariant: once ``run.lost`` is set, such a task neither waits for others nor hands over an item or a change. The
+exception is a wait for a lock that starts after the function has learned of the stop, and so is part of its cleanup.
 """
 
 import contextlib
@@ -28,6 +29,7 @@ __all__ = [
     "stop_of_task",
     "stop_of_thread",
     "stoppable",
+    "waiting_for_lock",
 ]
 
 REPEAT_INTERVAL_S: Final = 0.1
@@ -39,15 +41,8 @@ class RunStopped(BaseException):
 
     Let it propagate: the run then ends as if the function had seen ``run.lost`` and returned. Like
     ``asyncio.CancelledError``, it is not an ``Exception``, so a loop that catches and logs errors still ends. Cleanup
-    in a ``finally`` clause can read, write, acknowledge an item and take a free lock.
-
-    The first call with a ``timeout_s`` that ends this way raises a subclass that is also a TimeoutError, so a loop that
-    polls with a timeout gets to check ``run.lost``.
+    in a ``finally`` clause can read, write, acknowledge an item and wait for a lock.
     """
-
-
-class _RunStoppedTimeoutError(RunStopped, TimeoutError):
-    pass
 
 
 class RunStop:
@@ -60,25 +55,22 @@ class RunStop:
         self._job = job
         self.events = events
         self.thread = os.getpid(), threading.get_ident()
-        self._has_timed_out = self._has_raised = False
+        self._has_raised = False
 
     @property
     def is_due(self) -> bool:
         """Whether the function has been told to stop. If so, it counts as having seen ``run.lost``. Thread-safe."""
         return any(event.is_set() for event in self.events)
 
-    def error(self, kind: type[RunStopped] = RunStopped) -> RunStopped:
+    def error(self) -> RunStopped:
         """Return the exception that ends a wait."""
-        return kind(
+        return RunStopped(
             f"the job {self._job!r} was told to stop by a pause, a shutdown, its timeout or the loss of its lease, so"
             " it cannot wait or take anything more; let this exception propagate, and clean up in a 'finally' clause"
         )
 
-    def error_for_call(self, timeout_s: float | None) -> RunStopped:
+    def error_for_call(self) -> RunStopped:
         """Like :meth:`error`, for a blocking call. Call this in the job's thread, because it may sleep."""
-        if timeout_s is not None and not self._has_timed_out:
-            self._has_timed_out = True
-            return self.error(_RunStoppedTimeoutError)
         if self._has_raised:
             time.sleep(REPEAT_INTERVAL_S)
         self._has_raised = True
@@ -99,6 +91,9 @@ _current: Final[ContextVar[RunStop | None]] = ContextVar("run_stop", default=Non
 
 _served: Final[dict[trio.lowlevel.Task, RunStop]] = {}
 """The tasks in the peer loop that serve a job's thread."""
+
+_cleaning_up: Final[set[trio.lowlevel.Task]] = set()
+"""The tasks that wait for a lock on behalf of a job's cleanup."""
 
 _NO_EFFECT: Final = contextlib.nullcontext()
 
@@ -149,6 +144,8 @@ def _serving(stop: RunStop) -> Iterator[None]:
 
 def stop_of_task() -> RunStop | None:
     """Return the stop of the job's thread that this task serves, if any."""
+    if _cleaning_up and trio.lowlevel.current_task() in _cleaning_up:
+        return None
     if _served and (stop := _served.get(trio.lowlevel.current_task())) is not None:
         return stop
     if (stop := _current.get()) is None:
@@ -156,6 +153,18 @@ def stop_of_task() -> RunStop | None:
     # ``trio.from_thread.run`` starts a system task with the thread's context.
     nursery = trio.lowlevel.current_task().parent_nursery
     return stop if nursery is not None and nursery.parent_task is trio.lowlevel.current_root_task() else None
+
+
+@contextlib.contextmanager
+def waiting_for_lock() -> Iterator[None]:
+    """Let this task wait if its job already knows of the stop. A shutdown stops all jobs, so cleanups collide."""
+    stop, task = stop_of_task(), trio.lowlevel.current_task()
+    if stop is not None and any(event.is_seen for event in stop.events):
+        _cleaning_up.add(task)
+    try:
+        yield
+    finally:
+        _cleaning_up.discard(task)
 
 
 def check_not_stopped() -> None:

@@ -11,6 +11,7 @@ import trio
 
 from replikv import Claim, Contenders, Store
 from replikv.process.callers import check_may_wait, current_user, holder_and_enclosing, may_wait
+from replikv.process.stopping import waiting_for_lock
 from replikv.process.unentered import must_enter_untested
 from replikv.recipes.arguments import check_seconds
 from replikv.store.lowlevel.leases import holding
@@ -100,7 +101,8 @@ class Holders:
                 if nowait:
                     with line_of(contenders, behind) as line:
                         _check_free(line.nearest(claim.token, limit, counting(contenders)))
-                await wait_behind(contenders, claim, limit, behind)
+                with contextlib.nullcontext() if self._is_permanent else waiting_for_lock():
+                    await wait_behind(contenders, claim, limit, behind)
                 name = f"the holder of {scope_of(self._store) + contenders.prefix.rstrip('/')!r}"
                 with holding(claim.lease, name, claim.key, is_permanent=self._is_permanent):
                     yield claim

@@ -90,10 +90,6 @@ _joined: Final[dict[object, list[tuple[Run, Claim]]]] = {}
 """The claims of each task or ``with`` block in this process that is inside :meth:`Contenders.join`, and their runs."""
 
 
-class _EndlessWaitError(RuntimeError, TimeoutError):
-    """A deadlock in a call with ``timeout_s``. Its caller is prepared for the timeout that waiting would end in."""
-
-
 class Contenders:
     """A fair queue of processes, each with a key under a common prefix. Use it to build your own lock-like recipes.
 
@@ -334,7 +330,7 @@ class Contenders:
         )
         if held >= limit:
             user = current_user.get()
-            raise (_EndlessWaitError if user is not None and user.has_timeout else RuntimeError)(
+            raise RuntimeError(
                 f"this {'task' if user is None else user.kind} already holds {self._prefix.rstrip('/')}"
                 f"{f' {limit} times' if limit > 1 else ''}, so waiting for it would deadlock; pass the result of the"
                 " outer block to the code that needs it"

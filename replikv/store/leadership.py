@@ -22,7 +22,7 @@ from replikv.errors import (
 )
 from replikv.introspection.annotations import signature_of
 from replikv.process.logs import get_logger
-from replikv.process.stopping import RunStopped, check_not_stopped
+from replikv.process.stopping import check_not_stopped
 from replikv.store.contenders import Contenders
 from replikv.store.leases import Lease
 from replikv.store.store import Store
@@ -120,7 +120,7 @@ def _is_failure(error: BaseException) -> bool:
     """Return whether an exception is due to anything other than a cancellation, an exit or a closed cluster."""
     if isinstance(error, BaseExceptionGroup):
         return any(map(_is_failure, error.exceptions))
-    return isinstance(error, Exception) and not isinstance(error, ClusterClosedError | RunStopped)
+    return isinstance(error, Exception) and not isinstance(error, ClusterClosedError)
 
 
 def candidates(name: str) -> str:

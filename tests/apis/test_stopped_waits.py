@@ -193,37 +193,43 @@ def test_cleanup_can_write_acknowledge_and_take_a_free_lock(cluster):
                 cluster.wait_leader()
                 queue.put("next")
                 delivery.acknowledge()
-                for wait in (
-                    lambda: next(changes),
-                    lambda: enter(cluster.lock("x")),
-                    lambda: enter(queue.take_nowait()),
-                ):
+                for wait in (lambda: next(changes), lambda: enter(queue.take_nowait())):
                     with pytest.raises(RunStopped, match="the job 'job' was told to stop"):
                         wait()
 
     queue.put("item")
-    with cluster.lock("x"):
-        errors = start(cluster, consume)
-        wait_until(lambda: "waiting" in store)
-        stop(cluster)
+    errors = start(cluster, consume)
+    wait_until(lambda: "waiting" in store)
+    stop(cluster)
     assert ([RunStopped], 2, "next", 1) == (errors, store["cleaned"], queue.peek(), queue.size)
 
 
-@pytest.mark.parametrize("checks_lost", [True, False])
-def test_a_loop_that_polls_with_a_timeout_gets_one_chance_to_check_lost(cluster, checks_lost):
-    queue, timeouts = Queue(cluster.store, "x"), []
-
+@pytest.mark.parametrize("learns_by", ["lost", "exception"])
+def test_cleanup_waits_for_a_lock_that_another_holds(cluster, learns_by):
     def consume(run):
-        while not (timeouts and checks_lost and run.lost.is_set()):
-            try:
-                enter(queue.take(timeout_s=600))
-            except TimeoutError as error:
-                timeouts.append(error)
-        cluster.store["after the loop"] = True
+        try:
+            run.lost.wait(600) if learns_by == "lost" else enter(Queue(cluster.store, "x").take())
+        finally:
+            with cluster.lock("x"):
+                cluster.store["flushed"] = True
 
-    start(cluster, consume)
+    with cluster.lock("x"):
+        start(cluster, consume)
+        pause(cluster)
+        wait_until(lambda: cluster.store.count("locks/x/") == 2)
+        cluster.store.barrier()
+    wait_until(lambda: "flushed" in cluster.store)
+
+
+def test_a_stop_is_not_mistaken_for_an_empty_queue(cluster):
+    def drain(_):
+        with contextlib.suppress(TimeoutError):
+            enter(Queue(cluster.store, "x").take(timeout_s=600))
+        cluster.store["complete"] = True
+
+    errors = start(cluster, drain)
     stop(cluster)
-    assert (1, checks_lost) == (len(timeouts), "after the loop" in cluster.store)
+    assert ([RunStopped], False) == (errors, "complete" in cluster.store)
 
 
 def test_a_loop_with_a_bare_except_does_not_spin(cluster):

@@ -128,6 +128,7 @@ class _LostEvent(ExpiringEvent):
 
     def _report(self, is_set: bool) -> bool:
         if is_set:
+            self.is_seen = True
             self._on_seen()
         return is_set
 
