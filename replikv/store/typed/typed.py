@@ -83,8 +83,8 @@ class TypedStore[T](LocalReads):
     ``in`` do not validate values.
 
     With ``ignore_unknown=True``, :meth:`compare_and_set`, :meth:`replace` and transactions keep the fields that the
-    class does not define, at any depth, if the stored record is valid and has this map's schema version. An item of a list
-    or set keeps its fields if it is unchanged, or has the same ``id`` field. If an item without a unique ``id`` is
+    class does not define, at any depth, if the stored record is valid and has this map's schema version. An item of a
+    list or set keeps its fields if it is unchanged, or has the same ``id`` field. If an item without a unique ``id`` is
     gone and another is new, the write raises SchemaError, because the fields could end up in the wrong item.
 
     Every read builds a new object, which is slower than reading the plain dict. On a hot path, keep the object, and
