@@ -335,7 +335,7 @@ def test_a_job_thread_that_outlives_the_shutdown_keeps_its_lease(tmp_path):
     with peer("a") as staying:
         try:
             with peer("b", join=["a"], learner=True) as leaving:
-                blocking_recipes.Schedule(leaving, ttl_s=60).every(hours=1, name="j")(
+                blocking_recipes.Schedule(leaving, ttl_s=60).every(hours=1, name="j", grace_s=0.3)(
                     lambda: begun.set() or free.wait()
                 )
                 begun.wait()
