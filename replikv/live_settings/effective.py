@@ -39,7 +39,7 @@ class EffectiveValues:
         # The record of each key at the previous read. The changes up to that one have been replayed already.
         self._records: dict[str, Record | None] = {}
         # The revision of each key's latest put or deletion at the previous call of ``undo_assignments``.
-        self._written_at: dict[str, int] = {}
+        self._written_at: dict[str, int] | None = None
         # The result of ``_copies_of_deleted`` at the previous read.
         self._copies: StoredValues = {}
         # During a read, the changes that the class has rejected on top of the values now in effect.
@@ -63,6 +63,8 @@ class EffectiveValues:
         self._written_at = now = {
             key: mod_revision_of(one) for key in self.binding.paths for one in keyspace.versions(key, 1)
         }
+        if earlier is None:  # a deletion from before the start is not a new write
+            earlier = {key: revision for key, revision in now.items() if keyspace.get(key) is None}
         written = [key for key, revision in now.items() if revision != earlier.get(key)]
         written += [key for key in earlier.keys() - now.keys() if self._stored[key]]  # its deletion has been compacted
         unchanged = {key for key in written if (one := self._used.get(key)) and one.data == keyspace.get_value(key)}

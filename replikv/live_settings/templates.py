@@ -263,7 +263,7 @@ class Template:
         if template._reconverted or not template._derived.keys().isdisjoint(template._by_name(before)):
             return None  # the object does not show what it was built from
         first = template.first
-        if (known := previous.expected.get(name)) and known.value is settings and known.fields:
+        if (known := previous.expected.get(name)) and same(known.value, settings) and known.fields:
             first = first._replace(expected=known.fields)  # the application may have assigned to the object since
         return None if any(isinstance(item, dict) for item in changes.values()) else template.make(changes, first)
 

@@ -317,3 +317,32 @@ def test_the_cli_doctor_reports_assignments_in_worker_processes(tmp_path, capsys
         ]:
             assert 0 == main(["doctor", "--data-dir", str(path)])
             assert f"{key}maintenance" in capsys.readouterr().out
+
+
+async def test_a_put_undoes_an_assignment_in_an_optional_model_after_other_changes(autojump_clock):
+    class Size(BaseModel):
+        x: int = 0
+        y: int = 0
+
+    class Window(BaseModel):
+        size: Size | None = None
+
+    async with Cluster("a") as cluster:
+        settings = cluster.bind("s/", Window())
+        await cluster.store.put("s/size/y", 0)
+        settings.size.y = 105
+        for name, value in [("x", 1), ("x", 2), ("y", 0)]:
+            await cluster.store.put(f"s/size/{name}", value)
+        assert Size(x=2) == settings.size
+
+
+async def test_a_deletion_from_before_the_start_does_not_undo_an_assignment(tmp_path):
+    async with Cluster("a", data_dir=tmp_path) as cluster:
+        await cluster.store.put("s/maintenance", False)
+        await cluster.store.delete("s/maintenance")
+    cluster = Cluster("a", data_dir=tmp_path)
+    settings = cluster.bind("s/", Plain())
+    settings.maintenance = True
+    async with cluster:
+        await cluster.store.barrier()
+        assert settings.maintenance

@@ -29,6 +29,7 @@ missing temporary setting catches up on only one missed run.
 
 **Interrupted imports.** Finish the import with the same file. Queue items that were processed in the meantime are
 delivered again, and jobs that have changed are skipped. Until then, each imported queue needs room for one extra key.
+If a setting was stored without its TTL, the next import refuses it, so delete that key first.
 
 **During a deploy.** While workers of two releases share a host, a file can change the fields of either release. One
 import cannot change both a field that only the old release has and one that only the new release has, so set those one
