@@ -254,6 +254,13 @@ class EtcdGateway:
             raise error
 
     async def _serve(self, listening: Listening, *, task_status: trio.TaskStatus[None]) -> None:
+        try:
+            await self._serve_while_running(listening, task_status)
+        finally:  # on threads, the block's own exit can come much later than its cancellation
+            listening.close()
+        await trio.sleep_forever()
+
+    async def _serve_while_running(self, listening: Listening, task_status: trio.TaskStatus[None]) -> None:
         async with lifecycle_of(self._cluster).borrow() as cluster_stopped, trio.open_nursery() as nursery:
             users = Users(self._users, self._cluster.status().cluster_id, self._token_ttl_s)
             backend = Backend(
@@ -270,8 +277,6 @@ class EtcdGateway:
             if listening.is_shared:  # a block that outlasts its cluster must not keep the port from the other workers
                 await cluster_stopped.wait()
                 nursery.cancel_scope.cancel()
-        listening.close()
-        await trio.sleep_forever()
 
     async def _take_over(self, backend: Backend, listening: Listening) -> None:
         await listening.take_over()
@@ -321,9 +326,13 @@ class EtcdGateway:
             yield listening
 
     def _options(self, hosts: Sequence[str]) -> str:
-        """Return a text that is equal for gateways that clients cannot tell apart. It contains the passwords."""
+        """Return a text of the options that workers compare. It contains the passwords."""
         users = [(name, user.password, user.reads.prefixes, user.writes.prefixes) for name, user in self._users.items()]
-        tls = self._tls.verify_mode if isinstance(self._tls, ssl.SSLContext) else self._tls and paths_of(self._tls)
+        tls: object
+        if isinstance(self._tls, ssl.SSLContext):
+            tls = self._tls.verify_mode, sorted(self._tls.get_ca_certs(binary_form=True))
+        else:
+            tls = self._tls and paths_of(self._tls)
         lists = [sorted(each) for each in (hosts, users, self._json, self._hosts)]
         return ascii([*lists, tls, self._prefix, self._read_only, float(self._token_ttl_s)])
 

@@ -140,6 +140,8 @@ def test_a_standby_reports_that_its_options_are_not_in_effect(start, address, tm
     wait_for_server(client := JsonClient(address), new)
     assert "user name is empty" in client.call("kv/range", key=b"key")[1]["message"]
     assert [] == new.ask("doctor")
+    if source is None:
+        wait_until(lambda: not old.ask("is_serving"))
 
 
 def worker(data_dir):
