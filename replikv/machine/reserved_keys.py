@@ -10,6 +10,7 @@ __all__ = [
     "HISTORY_PREFIX",
     "LAST_VALID_PREFIX",
     "LIMITS_PREFIX",
+    "MARKS_PREFIX",
     "PRUNES_PREFIX",
     "RESERVED_END",
     "RESERVED_PREFIX",
@@ -38,6 +39,9 @@ LAST_VALID_PREFIX: Final = RESERVED_PREFIX + "last-right/"
 
 DRAINS_PREFIX: Final = RESERVED_PREFIX + "drained/"
 """The prefix of the records of drained endpoints (see ``services/drains.py``)."""
+
+MARKS_PREFIX: Final = RESERVED_PREFIX + "listed/1/"
+"""The prefix of the keys that mark a lease as a registration's. They do not count as that lease's data."""
 
 LIMITS_PREFIX: Final = RESERVED_PREFIX + "limits/"
 """The prefix of rate limit windows (see ``limits.py``)."""

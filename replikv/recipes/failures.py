@@ -14,9 +14,12 @@ __all__ = ["failure_test", "is_plain_function"]
 
 GRPC_CLIENT_ERRORS: Final = frozenset(
     {"ABORTED", "ALREADY_EXISTS", "CANCELLED", "FAILED_PRECONDITION", "INVALID_ARGUMENT", "NOT_FOUND", "OUT_OF_RANGE"}
-    | {"PERMISSION_DENIED", "RESOURCE_EXHAUSTED", "UNAUTHENTICATED"}
+    | {"PERMISSION_DENIED", "UNAUTHENTICATED"}
 )
-"""The gRPC status codes that ``google.rpc.Code`` maps to an HTTP status below 500."""
+"""The gRPC status codes that ``google.rpc.Code`` maps to an HTTP status below 500.
+
+``RESOURCE_EXHAUSTED`` is left out, because gRPC itself answers with it when all of a server's handlers are stuck.
+"""
 
 CAUSES_MAX: Final = 10
 """How many exceptions of a ``raise ... from`` chain are examined. A chain can have a cycle."""

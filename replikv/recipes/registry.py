@@ -99,8 +99,9 @@ class ServiceRegistry:
 
         The listing ends within half a second once uvicorn or gunicorn has told this process to stop, or later while the
         main thread is inside a long C call. The body keeps running, and other workers that have registered the address
-        list it again. If another server or your application handles SIGTERM, the listing ends with the block. If
-        nothing handles it, the signal kills the process.
+        list it again. This registration does not, even if you start another server in its block. If another server or
+        your application handles SIGTERM, the listing ends with the block. If nothing handles it, the signal kills the
+        process.
 
         If the process dies or is partitioned from the cluster, the endpoint also disappears within ``ttl_s``. A
         partitioned process keeps running the body, because clients may still be able to reach it, and registers again
@@ -167,8 +168,8 @@ class ServiceRegistry:
 
         Raises:
             ConfigurationError: An argument is invalid, or the endpoint does not come from :meth:`register`, so nothing
-                would list it again. While a member runs 0.7.0, a key that you have put with a lease of your own cannot
-                be told from a registration, so it is deleted, and :meth:`resume` does not restore it.
+                would list it again. Until every member of 0.7.0 has been upgraded or removed, a key on a lease of your
+                own cannot be told from a registration, so it is deleted, and :meth:`resume` does not restore it.
         """
         return (await EndpointKeys(self._store, service, address).drain(ttl_s)).was_listed
 
@@ -261,8 +262,8 @@ def check_resolve(registry: Any, base: Any) -> None:
     """Raise ConfigurationError if a registry of any API overrides ``resolve``, which a balancer would ignore."""
     if getattr(registry.resolve, "__func__", None) is not base.resolve:
         raise ConfigurationError(
-            f"{type(registry).__name__} overrides resolve(), which a balancer does not call; to restrict the endpoints,"
-            " use a plain ServiceRegistry and pass a filter, as in balancer(service, where=is_nearby)"
+            f"{type(registry).__name__} overrides or patches resolve(), which a balancer does not call; to restrict the"
+            " endpoints, use a plain ServiceRegistry and pass a filter, as in balancer(service, where=is_nearby)"
         )
 
 

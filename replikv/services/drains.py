@@ -17,7 +17,7 @@ import contextlib
 from typing import Final, NamedTuple
 
 from replikv.errors import ConfigurationError, OutcomeUnknownError, ValueTooLargeError
-from replikv.machine.reserved_keys import DRAINS_PREFIX, RESERVED_PREFIX
+from replikv.machine.reserved_keys import DRAINS_PREFIX, MARKS_PREFIX
 from replikv.store.entry import Entry
 from replikv.store.grants import not_granted
 from replikv.store.leases import Lease
@@ -31,7 +31,6 @@ from replikv.store.txn import Compare, Put
 __all__ = ["PREFIX", "EndpointKeys"]
 
 PREFIX: Final = DRAINS_PREFIX + "1/"
-MARKS_PREFIX: Final = RESERVED_PREFIX + "listed/1/"
 
 
 class Drained(NamedTuple):

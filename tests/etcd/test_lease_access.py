@@ -15,6 +15,7 @@ from replikv.etcd.keys import KeyRange, prefix_range
 from replikv.etcd.lease_keys import KeySet
 from replikv.machine.attachments import SET_KEYS_MAX
 from replikv.machine.keyspace import Keyspace
+from replikv.recipes import ServiceRegistry
 
 USERS = {"ann": {"password": "secret", "write": ["a/"], "read": ["r/"]}, "root": {"password": "secret", "write": [""]}}
 
@@ -185,3 +186,14 @@ async def test_observing_a_hidden_name_yields_nothing(name, autojump_clock):
         await cluster.store.put("_replikv/x/1", "after")
         with pytest.raises(trio.TooSlowError), trio.fail_after(5):
             await observer.receive(rpc.LeaderResponse)
+
+
+async def test_the_mark_of_a_registration_does_not_hide_its_lease(autojump_clock):
+    async with (
+        Cluster("a") as cluster,
+        connected(cluster, users=USERS) as client,
+        ServiceRegistry(cluster.store.scoped("r/")).register("api", "x:1"),
+    ):
+        lease = cluster.store.entry(key := "r/services/api/x:1").lease
+        assert [lease] == await listed(client, await log_in(client, "ann"))
+        assert (key,) == (await cluster.store.time_to_live(lease)).keys

@@ -140,7 +140,8 @@ def with_grpc_aio(address, name):
 @pytest.mark.parametrize("call", [with_grpc, with_grpc_aio])
 def test_only_the_grpc_equivalents_of_a_server_error_count(counts, rpc, closed, call):
     counted = {code.name for code in grpc.StatusCode if code.name != "OK" and counts(call, rpc, code.name)}
-    assert {"UNKNOWN", "DEADLINE_EXCEEDED", "UNIMPLEMENTED", "INTERNAL", "UNAVAILABLE", "DATA_LOSS"} == counted
+    server_errors = {"UNKNOWN", "DEADLINE_EXCEEDED", "UNIMPLEMENTED", "INTERNAL", "UNAVAILABLE", "DATA_LOSS"}
+    assert {*server_errors, "RESOURCE_EXHAUSTED"} == counted
     assert counts(call, closed, "NOT_FOUND")
 
 

@@ -466,7 +466,7 @@ def test_a_balancer_refuses_only_a_subclass_that_overrides_resolve(cluster, base
 
     store = cluster("a").store
     Extended(store).balancer("api")
-    with pytest.raises(ConfigurationError, match=r"Nearby overrides resolve.*where="):
+    with pytest.raises(ConfigurationError, match=r"Nearby overrides or patches resolve.*where="):
         Nearby(store).balancer("api")
 
 

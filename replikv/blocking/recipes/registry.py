@@ -69,8 +69,9 @@ class ServiceRegistry(RecipeWrapper[recipes.ServiceRegistry]):
 
         The listing ends within half a second once uvicorn or gunicorn has told this process to stop, or later while the
         main thread is inside a long C call. The body keeps running, and other workers that have registered the address
-        list it again. If another server or your application handles SIGTERM, the listing ends with the block. If
-        nothing handles it, the signal kills the process.
+        list it again. This registration does not, even if you start another server in its block. If another server or
+        your application handles SIGTERM, the listing ends with the block. If nothing handles it, the signal kills the
+        process.
 
         If the process dies or is partitioned from the cluster, the endpoint also disappears within ``ttl_s``. A
         partitioned process keeps running the body, because clients may still be able to reach it, and registers again
@@ -132,8 +133,8 @@ class ServiceRegistry(RecipeWrapper[recipes.ServiceRegistry]):
 
         Raises:
             ConfigurationError: An argument is invalid, or the endpoint does not come from :meth:`register`, so nothing
-                would list it again. While a member runs 0.7.0, a key that you have put with a lease of your own cannot
-                be told from a registration, so it is deleted, and :meth:`resume` does not restore it.
+                would list it again. Until every member of 0.7.0 has been upgraded or removed, a key on a lease of your
+                own cannot be told from a registration, so it is deleted, and :meth:`resume` does not restore it.
             TimeoutError: ``timeout_s`` elapsed.
         """
         return self._call(timeout_s, self._wrapped.drain, service, address, ttl_s)
