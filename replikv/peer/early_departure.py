@@ -7,8 +7,12 @@ Invariant: a voter gives up its vote early only if the members that are staying 
 ``expect`` above 1, that takes two pods (``membership/copies.py``). Otherwise it keeps the vote, until more pods have
 joined or its jobs have finished. If the staying members stop later, the jobs lose their leases, as without a quorum.
 
-Pods often stop together, so each announces that it is waiting, and lets the others do so before it counts them. Unlike
-the marker of ``membership/demotion.py``, the announcement does not keep a leader from promoting a pod that it needs.
+A pod also keeps its vote while it has a worker that is staying, because then only this process is being replaced. Its
+peer cannot move to that worker until the wait is over, and the cluster would lack a voter for all that time.
+
+Pods and workers often stop together, so each announces that it is waiting, and lets the others do so before it counts
+them. Unlike the marker of ``membership/demotion.py``, the announcement does not keep a leader from promoting a pod that
+it needs.
 """
 
 import contextlib
@@ -23,6 +27,7 @@ from replikv.peer.membership.attributes import COPIES, LEARNER, is_permanent_lea
 from replikv.peer.membership.copies import COPIES_MIN
 from replikv.peer.membership.demotion import demote_self
 from replikv.peer.runtime import Runtime
+from replikv.transport.tls import HOST
 
 __all__ = ["depart_early"]
 
@@ -42,7 +47,9 @@ async def depart_early(
     Pass ``at_once`` for a peer that has started during the wait, so that no leader promotes it needlessly.
     """
     admission, settings = current().admission, current().settings
-    if is_permanent_learner(admission.hello().attributes):
+    attributes = admission.hello().attributes
+    can_vote = not is_permanent_learner(attributes)
+    if not can_vote and not (HOST in attributes and admission.own_kind.is_ephemeral):
         return
     is_durable = admission.own_kind.is_durable
     # The announcement outlasts the scope, because withdrawing it would compete with the final demotion.
@@ -51,8 +58,8 @@ async def depart_early(
         with scope:
             await trio.sleep(0 if at_once else NOTICE_TIMEOUTS * settings.election_timeout_s)
             has_transferred = False  # only once, because a transfer pauses writes, and may reach a peer that stops too
-            while True:
-                if not is_durable:
+            while can_vote:
+                if not is_durable and not _has_staying_worker(current()):
                     await _give_up_vote(current())
                 has_transferred = has_transferred or await _transfer_leadership(current())
                 await trio.sleep(settings.heartbeat_interval_s)
@@ -88,6 +95,16 @@ def _staying(runtime: Runtime) -> set[str]:
     admission = runtime.admission
     others = admission.membership.ids - {runtime.identity.node_id, *announced_with(runtime, FINISHING)}
     return {each for each in others if admission.is_promotable(each) and runtime.address_book.connected(each)}
+
+
+def _has_staying_worker(runtime: Runtime) -> bool:
+    """Return whether a connected worker of this peer's host is not known to be shutting down."""
+    finishing = announced_with(runtime, FINISHING)
+    return any(
+        member.attributes.get(HOST) == runtime.identity.node_id and runtime.address_book.connected(node_id)
+        for node_id, member in runtime.admission.membership.members.items()
+        if node_id not in finishing
+    )
 
 
 async def _responding(runtime: Runtime, node_ids: Iterable[str]) -> set[str]:

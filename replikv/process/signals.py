@@ -47,7 +47,7 @@ def interrupt_count() -> int:
 
 
 def has_stop_signal() -> bool:
-    """Return whether a signal is stopping a ``stop_on_signal`` block."""
+    """Return whether SIGTERM is stopping a ``stop_on_signal`` block."""
     return bool(_signalled)
 
 
@@ -128,8 +128,9 @@ class SignalHandlers:
             self._previous.setdefault(number, signal.signal(number, self._on_signal))
 
     def _on_signal(self, number: int, _: object) -> None:
-        _signalled.add(self)
-        if number == signal.SIGINT:
+        if number == signal.SIGTERM:  # another signal may only mean that the program should reload
+            _signalled.add(self)
+        elif number == signal.SIGINT:
             note_interrupt()
         self._handle()
 

@@ -67,6 +67,31 @@ async def test_a_pod_gives_up_its_vote_and_its_job_still_writes_after_a_whole_le
         assert "done" == await pods["b"].store.get("report")
 
 
+async def test_a_pod_keeps_its_vote_while_only_its_hosting_worker_waits(autojump_clock, tmp_path):
+    async with deployment(tmp_path) as pods:
+        await pods.begin()
+        pods.start("a")
+        await pods.ready()
+        recycled, staying = pods.workers["a"].pop(0), pods["a"]
+        async with stopping(recycled.shutdown, Report(recycled)):
+            await trio.sleep(3)
+            assert ("abc", True) == (members(pods["b"]), staying.ready())
+            await pods.crash("c")
+            await staying.store.put("discount", 20)
+
+
+@pytest.mark.slow
+async def test_a_pod_gives_up_its_vote_if_all_its_workers_wait(autojump_clock, tmp_path):
+    async with deployment(tmp_path) as pods:
+        await pods.begin()
+        pods.start("a")
+        await pods.ready()
+        reports = [Report(worker, f"report{at}") for at, worker in enumerate(pods.workers["a"])]
+        async with stopping(partial(pods.stop, "a"), *reports):
+            await trio.sleep(2)
+            assert "bc" == members(pods["b"])
+
+
 @pytest.mark.slow
 async def test_pods_that_are_killed_during_the_wait_one_after_another_do_not_take_the_quorum(autojump_clock, tmp_path):
     async with deployment(tmp_path) as pods:
