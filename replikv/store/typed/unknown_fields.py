@@ -1,6 +1,7 @@
 """Keeps the stored fields that a class does not define when its typed map writes the record back.
 
-This works on plain data, so it is the same for every kind of class. It compares three forms of a record:
+This works on plain data, so it is the same for every kind of class, and looks at the objects only for their class and
+ID. It compares three forms of a record:
 
 - *stored* is the data in the map.
 - *known* is that data after a round trip through the class. Any field that it lacks is unknown.
@@ -12,13 +13,12 @@ item that was changed is recognized by its ``id`` field or not at all.
 
 import functools
 import sys
-import typing
 from collections import Counter, defaultdict, deque
-from collections.abc import Hashable, Sequence
-from typing import Any, Final, cast
+from collections.abc import Hashable, Mapping, Sequence
+from typing import Any, Final, NamedTuple, cast
 
 from replikv.errors import EncodingError, SchemaError
-from replikv.introspection.fields import fields_of, library_of, types_in
+from replikv.introspection.fields import fields_of, library_of
 from replikv.machine.values import encode_value
 from replikv.store.typed.schema import VERSION_ENTRY, Schema
 from replikv.store.typed.shapes import MismatchError, RecordShape, Shape, TupleShape
@@ -27,6 +27,12 @@ __all__ = ["with_unknown_fields"]
 
 
 ID_FIELD: Final = "id"
+
+_AMBIGUOUS: Final = (
+    "an item has fields that this class does not define, and may have been either changed or replaced: give each item a"
+    f" unique field named {ID_FIELD!r}, remove and add items in separate writes, or discard those fields with the typed"
+    " map's put()"
+)
 
 type Pairs = dict[int, int]
 """Maps an item's position in one list to its position in another."""
@@ -48,8 +54,39 @@ class _Unknown:
         return set(self.fields).union(*(each.names() for each in self.inner.values()))
 
 
-def with_unknown_fields(schema: Schema[Any], key: str, stored: Any, new: dict[str, Any]) -> dict[str, Any]:
-    """Return the data with which to overwrite ``stored``. That is just ``new``, unless there are unknown fields.
+class _Part(NamedTuple):
+    """A part of a record as plain data, and the object that it was encoded from, or None if that is not known."""
+
+    plain: Any
+    value: Any
+
+    def part(self, at: Any) -> _Part:
+        """Return the item at a key or position of the plain data."""
+        value, inner = self.value, None
+        if library_of(type(value)):
+            for name, field in fields_of(type(value)).items():
+                if at == (getattr(field.declaration, "serialization_alias", None) or field.argument) or at == name:
+                    inner = getattr(value, name, None)
+        elif isinstance(value, Mapping):
+            inner = value.get(at)
+        elif _is_list(value) and _is_list(self.plain) and len(value) == len(self.plain):
+            inner = value[at]
+        return _Part(self.plain[at], inner)
+
+    @property
+    def id(self) -> Hashable | None:
+        """The value of the ID field, under whichever name that is stored."""
+        found = getattr(self.value, ID_FIELD, None) if library_of(type(self.value)) else None
+        return found if isinstance(found, Hashable) and found is not None else _id_of(self.plain)
+
+    def is_replaced_by(self, other: _Part) -> bool:
+        """Return whether the other part is a record of a different class, or with a different ID."""
+        kinds, ids = (type(self.value), type(other.value)), (self.id, other.id)
+        return (all(map(library_of, kinds)) and kinds[0] is not kinds[1]) or (None not in ids and ids[0] != ids[1])
+
+
+def with_unknown_fields(schema: Schema[Any], key: str, stored: Any, value: Any, new: dict[str, Any]) -> dict[str, Any]:
+    """Return the data with which to overwrite ``stored``: ``new``, the encoded ``value``, and any unknown fields.
 
     Only a valid record of the schema's own version has fields to keep. In an older version, an unknown field is one
     that the class has dropped since, and the fields of a newer version may mean something else.
@@ -59,13 +96,13 @@ def with_unknown_fields(schema: Schema[Any], key: str, stored: Any, new: dict[st
     if not schema.ignore_unknown or type(stored) is not dict or stored.get(VERSION_ENTRY) != schema.version:
         return new
     try:
-        known = schema.encode(key, schema.decode(key, stored), is_written=False)
+        known = schema.encode(key, old := schema.decode(key, stored), is_written=False)
     except SchemaError:  # the write repairs the record
         return new
-    if stored == known or (unknown := _find(stored, known, schema.shape)) is None:
-        return new
-    merge = functools.partial(_merge, schema.record_class, unknown, known, new)
     try:
+        if stored == known or (unknown := _find(stored, known, schema.shape)) is None:
+            return new
+        merge = functools.partial(_merge, unknown, _Part(known, old), _Part(new, value))
         merged = merge(None)
         if schema.shape is None and not _reads_as(schema, key, merged, new) and _reads_as(schema, key, new, new):
             # Without a shape, a name may only seem unknown, like a former alias or another spelling of a dict's key.
@@ -73,7 +110,7 @@ def with_unknown_fields(schema: Schema[Any], key: str, stored: Any, new: dict[st
             merged = merge(names)
     except MismatchError as exc:
         field = exc.field.removeprefix(".")
-        message = f"{key!r} cannot be stored: {schema.record_class.__qualname__}.{field}: {exc.problem}"
+        message = f"{key!r} cannot be stored: {schema.record_class.__qualname__}{exc.field}: {exc.problem}"
         raise SchemaError(message, key, field, None) from None
     return cast("dict[str, Any]", merged)
 
@@ -99,8 +136,11 @@ def _find(stored: Any, known: Any, shape: Shape | None) -> _Unknown | None:
         pairs = _equal_items(signatures[len(stored) :], signatures[: len(stored)])
         if len(stored) == len(known):  # a validator has changed the remaining items
             rest = sorted(set(range(len(stored))).difference(pairs.values()))
-            changed = zip([at for at in range(len(known)) if at not in pairs], rest, strict=True)
-            pairs |= {at: of for at, of in changed if len(rest) == 1 or _id_of(known[at]) == _id_of(stored[of])}
+            for at, source in zip([at for at in range(len(known)) if at not in pairs], rest, strict=True):
+                if len(rest) == 1 or None is not _id_of(known[at]) == _id_of(stored[source]):
+                    pairs[at] = source
+                elif _find(stored[source], known[at], shape and shape.part(source)):
+                    raise MismatchError(_AMBIGUOUS)
     else:
         return None
     inner = {
@@ -111,58 +151,31 @@ def _find(stored: Any, known: Any, shape: Shape | None) -> _Unknown | None:
     return _Unknown(fields, inner, isinstance(shape, TupleShape)) if fields or inner else None
 
 
-def _merge(root: type, unknown: _Unknown, known: Any, new: Any, names: set[Any] | None) -> Any:
-    """Return a copy of ``new`` with the unknown fields, or with only those that have one of the given names."""
+def _merge(unknown: _Unknown, known: _Part, new: _Part, names: set[Any] | None) -> Any:
+    """Return a copy of the new data with the unknown fields, or with only those that have one of the given names."""
     merged: Any
-    if type(known) is dict and type(new) is dict:
-        merged = dict(new)
+    if type(known.plain) is dict and type(new.plain) is dict:
+        merged = dict(new.plain)
         for name, item in unknown.fields.items():
             if names is None or name in names:
                 merged.setdefault(name, item)
-        pairs = {name: name for name in unknown.inner if name in new}
-    elif _is_list(known) and _is_list(new):
-        merged = list(new)
-        pairs = {at: at for at in range(len(new))} if unknown.is_tuple else _same_items(known, new, unknown)
+        pairs = {name: name for name in unknown.inner if name in new.plain}
+    elif _is_list(known.plain) and _is_list(new.plain):
+        merged, pairs = list(new.plain), _same_items(known, new, unknown)
     else:
-        return new
+        return new.plain
     for source, inner in unknown.inner.items():
-        if source in pairs and not _is_other_record(root, inner, known[source], new[pairs[source]]):
-            at = pairs[source]
+        if source in pairs and not (before := known.part(source)).is_replaced_by(
+            after := new.part(at := pairs[source])
+        ):
             try:
-                merged[at] = _merge(root, inner, known[source], new[at], names)
+                merged[at] = _merge(inner, before, after, names)
             except MismatchError as exc:
                 raise exc.inside(f".{at}" if isinstance(at, str) else f"[{at!r}]") from None
     return merged
 
 
-# -- the identity of nested records ------------------------------------------------------------------------------------
-
-
-def _is_other_record(root: type, unknown: _Unknown, old: Any, new: Any) -> bool:
-    """Return whether a record has been replaced by one with a different ID, or by another member of a union."""
-    if type(old) is not dict or type(new) is not dict:
-        return False
-    if None not in (ids := (_id_of(old), _id_of(new))) and ids[0] != ids[1]:
-        return True
-    if any(name in old and old[name] == tag != new.get(name) for name, tag in _tags_in(root)):
-        return True
-    # Only pydantic allows a union of records without tags, and its members then differ in their fields.
-    is_untagged = bool(unknown.fields) and library_of(root) == "pydantic"
-    return is_untagged and not (old.keys() <= new.keys() or new.keys() <= old.keys())
-
-
-@functools.lru_cache(256)
-def _tags_in(root: type) -> list[tuple[str, object]]:
-    """Return the name and value of each field that is constant in a nested class, and so tells it from the others."""
-    tags: list[tuple[str, object]] = []
-    for kind in types_in(root) if library_of(root) in {"pydantic", "msgspec"} else ():
-        if library_of(kind) == "msgspec" and (config := kind.__struct_config__).tag_field:
-            tags.append((config.tag_field, config.tag))
-        for field in fields_of(kind).values() if library_of(kind) == "pydantic" else ():
-            values = typing.get_args(field.annotation)
-            if typing.get_origin(field.annotation) is typing.Literal and len(values) == 1:
-                tags.append((field.argument, getattr(values[0], "value", values[0])))
-    return tags
+# -- the identity of a list's items ------------------------------------------------------------------------------------
 
 
 def _id_of(item: Any) -> Hashable | None:
@@ -170,25 +183,23 @@ def _id_of(item: Any) -> Hashable | None:
     return None if value is None or _is_container(value) else _fingerprint(value)
 
 
-def _same_items(old: Sequence[Any], new: Sequence[Any], unknown: _Unknown) -> Pairs:
+def _same_items(old: _Part, new: _Part, unknown: _Unknown) -> Pairs:
     """Return the new position of each item that is still in a list. Raise MismatchError if that is ambiguous."""
-    if old == new:
+    if old.plain == new.plain:
         return {at: at for at in unknown.inner}
-    pairs = _equal_items([*map(_fingerprint, old)], [*map(_fingerprint, new)])
-    gone = [at for at in range(len(old)) if at not in pairs]
+    pairs = _equal_items([*map(_fingerprint, old.plain)], [*map(_fingerprint, new.plain)])
+    gone = {at: old.part(at).id for at in range(len(old.plain)) if at not in pairs}
+    fresh = set(range(len(new.plain))).difference(pairs.values())
+    if unknown.is_tuple and fresh == gone.keys():
+        return pairs | {at: at for at in gone}
     added: defaultdict[Hashable, list[int]] = defaultdict(list)
-    for at in set(range(len(new))).difference(pairs.values()):
-        added[_id_of(new[at])].append(at)
-    counts = Counter(_id_of(old[at]) for at in gone)
+    for at in fresh:
+        added[new.part(at).id].append(at)
+    counts = Counter(gone.values())
     for at in unknown.inner.keys() & gone if added else ():
-        own = _id_of(old[at])
-        places = added.get(own, [])
+        places = added.get(own := gone[at], [])
         if own is None or (places and len(places) + counts[own] > 2):
-            raise MismatchError(
-                "an item has fields that this class does not define, and may have been either changed or replaced:"
-                f" give each item a unique field named {ID_FIELD!r}, remove and add items in separate writes, or"
-                " discard those fields with the typed map's put()"
-            )
+            raise MismatchError(_AMBIGUOUS)
         if places:
             pairs[at] = places[0]
     return pairs

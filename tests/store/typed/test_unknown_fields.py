@@ -117,8 +117,30 @@ async def test_a_fixed_tuple_keeps_the_fields_at_each_position(store):
     assert [1, {"count": 2, "sku": "a", "more": 1}] == store["k"]["pair"]
 
 
+async def test_an_id_counts_under_any_stored_name(store):
+    item = msgspec.defstruct("Item", [("id", int), ("count", int)], rename="pascal")
+    basket = msgspec.defstruct("Basket", [("items", list[item])])
+    await store.put("k", V1 | {"items": [{"Id": 1, "Count": 1, "more": 1}]})
+    await transact(store.typed("", basket, ignore_unknown=True), "k", basket([item(2, 1), item(1, 2)]))
+    assert [None, 1] == [each.get("more") for each in store["k"]["items"]]
+
+
+async def test_items_that_a_validator_changes_and_sorts_are_not_paired_by_position(store):
+    @dataclasses.dataclass
+    class Order:
+        lines: list[Line]
+
+        def __post_init__(self):
+            self.lines = sorted((Line(line.count, line.sku.lower()) for line in self.lines), key=repr)
+
+    await store.put("k", V1 | {"lines": [{"count": 1, "sku": sku, "more": sku} for sku in "BA"]})
+    orders = store.typed("", Order, ignore_unknown=True)
+    with pytest.raises(SchemaError, match="either changed or replaced"):
+        await transact(orders, "k", orders["k"])
+
+
 def tagged_models():
-    return [pydantic.create_model(tag, kind=(Literal[tag], tag), number=int) for tag in ("card", "bank")]
+    return [pydantic.create_model(tag, kind=(Literal[tag, tag.upper()], tag), number=int) for tag in ("card", "bank")]
 
 
 def untagged_models():
