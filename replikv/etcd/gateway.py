@@ -330,7 +330,9 @@ class EtcdGateway:
         users = [(name, user.password, user.reads.prefixes, user.writes.prefixes) for name, user in self._users.items()]
         tls: object
         if isinstance(self._tls, ssl.SSLContext):
-            tls = self._tls.verify_mode, sorted(self._tls.get_ca_certs(binary_form=True))
+            tls = self._tls.verify_mode
+            with contextlib.suppress(NotImplementedError):  # truststore's subclass cannot list its CAs
+                tls = tls, sorted(self._tls.get_ca_certs(binary_form=True))
         else:
             tls = self._tls and paths_of(self._tls)
         lists = [sorted(each) for each in (hosts, users, self._json, self._hosts)]

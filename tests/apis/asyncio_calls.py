@@ -486,7 +486,7 @@ ELSEWHERE = {
     # A peer's life: test_asyncio_clusters.py
     *("Cluster.run", "Cluster.start", "Cluster.shutdown", "Cluster.shutdown_all", "Cluster.__aenter__"),
     # It listens at a port: test_asyncio_clusters.py
-    *("EtcdGateway.__aenter__", "EtcdGateway.address", "EtcdGateway.run"),
+    *("EtcdGateway.__aenter__", "EtcdGateway.address", "EtcdGateway.is_serving", "EtcdGateway.run"),
 }
 
 

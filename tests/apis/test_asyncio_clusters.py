@@ -279,6 +279,7 @@ def test_the_gateway_runs_as_a_context_manager_or_as_a_task() -> None:
         async with Cluster("a") as cluster:
             async with EtcdGateway(cluster, f"{HOST}:{port}") as gateway:
                 assert f"{HOST}:{port}" == gateway.address
+                assert gateway.is_serving
                 _, writer = await asyncio.open_connection(HOST, port)
                 writer.close()
                 await writer.wait_closed()

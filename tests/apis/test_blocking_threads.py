@@ -102,18 +102,18 @@ def test_waits_raise_timeout_error_after_timeout_s(cluster: Cluster) -> None:
     """This applies to calls, context managers and iterators. No lease leaks, and a new watch still works."""
     store = cluster.store.scoped("timeouts/")
     watch = store.watch(timeout_s=0.01)
-    with Lock(store, "held"):
+    with Lock(store, "held"), ThreadPoolExecutor(1) as pool:
         for wait in (
             lambda: next(watch),
             lambda: next(Election(store, "none").observe(timeout_s=0.01)) or next(watch),
-            lambda: Lock(store, "held").wait_released(timeout_s=0.01),
+            lambda: pool.submit(Lock(store, "held").wait_released, timeout_s=0.01).result(),
             lambda: Barrier(store, "two", 2).wait(timeout_s=0.01),
             Queue(store, "empty").take(timeout_s=0.01).__enter__,
             lambda: Lock(store, "held").wait_released(timeout_s=0),
         ):
             with pytest.raises(TimeoutError, match=r"timed out after 0(\.01)? s"):
                 wait()
-        with ThreadPoolExecutor(1) as pool, pytest.raises(TimeoutError):
+        with pytest.raises(TimeoutError):
             pool.submit(Lock(store, "held", timeout_s=0.01).__enter__).result()
         assert 1 == len(cluster.store.leases())
     store["a"] = 1

@@ -271,6 +271,12 @@ def test_a_file_that_would_make_a_permanent_setting_expire_is_refused_as_a_whole
     assert {"discount": 15, "api_token": "horse"} == stored(cluster)
 
 
+def test_a_ttl_over_a_permanent_setting_is_refused_even_if_no_process_has_bound_it(cluster, load):
+    cluster.store.update({"s/discount": 15, f"_replikv/history/s/discount@{1:020}": {}})
+    assert "a permanent value" in load(export_of({}, {"discount": 50}), kind="jsonl", code=1)
+    assert {"discount": 15} == stored(cluster)
+
+
 def test_a_temporary_setting_is_written_before_the_job_whose_schedule_may_follow_it(cluster, load):
     cluster.bind("s/", model(cron=""))
     job = JobKeys("bill").state
