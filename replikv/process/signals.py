@@ -47,7 +47,7 @@ def interrupt_count() -> int:
 
 
 def has_stop_signal() -> bool:
-    """Return whether SIGTERM is stopping a ``stop_on_signal`` block."""
+    """Return whether a request to exit is stopping a ``stop_on_signal`` block."""
     return bool(_signalled)
 
 
@@ -128,7 +128,7 @@ class SignalHandlers:
             self._previous.setdefault(number, signal.signal(number, self._on_signal))
 
     def _on_signal(self, number: int, _: object) -> None:
-        if number == signal.SIGTERM:  # another signal may only mean that the program should reload
+        if number in (signal.SIGTERM, getattr(signal, "SIGBREAK", None)):  # others may only ask for a reload
             _signalled.add(self)
         elif number == signal.SIGINT:
             note_interrupt()

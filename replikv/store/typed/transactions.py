@@ -118,7 +118,7 @@ class TypedTransaction[T]:
         """
         plain = self._schema.encode(key, value)
         if self._schema.ignore_unknown:  # otherwise, the write needs no read
-            plain = with_unknown_fields(self._schema, key, self._tx.get(key), value, plain)
+            plain = with_unknown_fields(self._schema, key, self._tx.get(key), plain)
         self._tx.put(key, plain, lease=lease)
 
     def delete(self, key: str) -> bool:

@@ -304,7 +304,7 @@ class TypedStore[T](LocalReads):
         tried = self._as_stored(key, old)
         while True:
             # The comparison covers the unknown fields too, so it fails if they have changed.
-            merged = new if new is ABSENT or tried is old else with_unknown_fields(self._schema, key, tried, value, new)
+            merged = new if new is ABSENT or tried is old else with_unknown_fields(self._schema, key, tried, new)
             if await self._call(self._store.compare_and_set, key, tried, merged, lease=lease, ttl_s=ttl_s):
                 return True
             # This replica has now caught up, and may have received another stored form of the expected value.
@@ -333,7 +333,7 @@ class TypedStore[T](LocalReads):
                 if self.revision < revision:
                     return False
             if (record := self._record(key)) is not None and mod_revision_of(record) == revision:
-                new = with_unknown_fields(self._schema, key, decode_value(value_of(record)), value, new)
+                new = with_unknown_fields(self._schema, key, decode_value(value_of(record)), new)
         return await self._call(self._store.replace, key, new, revision=revision, lease=lease, ttl_s=ttl_s)
 
     async def update(

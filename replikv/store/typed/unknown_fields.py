@@ -1,7 +1,7 @@
 """Keeps the stored fields that a class does not define when its typed map writes the record back.
 
-This works on plain data, so it is the same for every kind of class, and looks at the objects only for their class and
-ID. It compares three forms of a record:
+This works on plain data, so it is the same for every kind of class, and looks at the objects only for their class.
+It compares three forms of a record:
 
 - *stored* is the data in the map.
 - *known* is that data after a round trip through the class. Any field that it lacks is unknown.
@@ -11,11 +11,12 @@ Invariant: an item of a list never gets the fields of another item. Its position
 item that was changed is recognized by its ``id`` field or not at all.
 """
 
+import enum
 import functools
 import sys
 from collections import Counter, defaultdict, deque
 from collections.abc import Hashable, Mapping, Sequence
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, cast
 
 from replikv.errors import EncodingError, SchemaError
 from replikv.introspection.fields import fields_of, library_of
@@ -41,11 +42,13 @@ type Pairs = dict[int, int]
 class _Unknown:
     """The unknown fields of a dict or list, and of the containers in it."""
 
-    __slots__ = ("fields", "inner", "is_tuple")
+    __slots__ = ("fields", "inner", "is_ambiguous", "is_tuple")
 
-    def __init__(self, fields: dict[Any, Any], inner: dict[Any, _Unknown], is_tuple: bool) -> None:
+    def __init__(self, fields: dict[Any, Any], inner: dict[Any, _Unknown], is_tuple: bool, is_ambiguous: bool) -> None:
+        self.is_ambiguous = is_ambiguous
+        """Whether the class changes this list's items so much that some with unknown fields are unrecognizable."""
         self.is_tuple = is_tuple
-        """Whether this is a tuple of fixed length, whose positions are like the names of fields."""
+        """Whether this is a tuple of fixed length, whose changed items are recognized by their position."""
         self.fields = fields
         self.inner = inner
         """The containers that have unknown fields, by their key or position in the known form."""
@@ -54,39 +57,45 @@ class _Unknown:
         return set(self.fields).union(*(each.names() for each in self.inner.values()))
 
 
-class _Part(NamedTuple):
-    """A part of a record as plain data, and the object that it was encoded from, or None if that is not known."""
+class _Part:
+    """A part of a record as plain data, and the object that it decodes to, or None if that is not known."""
 
-    plain: Any
-    value: Any
+    def __init__(self, plain: Any, value: Any) -> None:
+        self.plain = plain
+        self._value = value.root if getattr(type(value), "__pydantic_root_model__", False) else value
+        self._class: Any = type(self._value) if library_of(type(self._value)) else None
 
     def part(self, at: Any) -> _Part:
         """Return the item at a key or position of the plain data."""
-        value, inner = self.value, None
-        if library_of(type(value)):
-            for name, field in fields_of(type(value)).items():
-                if at == (getattr(field.declaration, "serialization_alias", None) or field.argument) or at == name:
-                    inner = getattr(value, name, None)
-        elif isinstance(value, Mapping):
-            inner = value.get(at)
-        elif _is_list(value) and _is_list(self.plain) and len(value) == len(self.plain):
-            inner = value[at]
-        return _Part(self.plain[at], inner)
+        return _Part(self.plain[at], self._objects.get(at))
+
+    @functools.cached_property
+    def _objects(self) -> dict[Any, Any]:
+        if self._class is not None:
+            return {self._stored_name(name): getattr(self._value, name, None) for name in fields_of(self._class)}
+        if isinstance(self._value, Mapping):
+            return {key.value if isinstance(key, enum.Enum) else key: item for key, item in self._value.items()}
+        return dict(enumerate(self._value)) if _is_list(self._value) else {}
+
+    def _stored_name(self, name: str) -> str:
+        if self._class is None or (field := fields_of(self._class).get(name)) is None:
+            return name
+        alias: str = getattr(field.declaration, "serialization_alias", None) or field.argument
+        return alias if type(self.plain) is dict and alias in self.plain else name
 
     @property
     def id(self) -> Hashable | None:
-        """The value of the ID field, under whichever name that is stored."""
-        found = getattr(self.value, ID_FIELD, None) if library_of(type(self.value)) else None
-        return found if isinstance(found, Hashable) and found is not None else _id_of(self.plain)
+        """The stored value of the ID field, under whichever name it is stored."""
+        return _id_of(self.plain, self._stored_name(ID_FIELD))
 
     def is_replaced_by(self, other: _Part) -> bool:
         """Return whether the other part is a record of a different class, or with a different ID."""
-        kinds, ids = (type(self.value), type(other.value)), (self.id, other.id)
-        return (all(map(library_of, kinds)) and kinds[0] is not kinds[1]) or (None not in ids and ids[0] != ids[1])
+        pairs = (self._class, other._class), (self.id, other.id)
+        return any(None not in pair and pair[0] != pair[1] for pair in pairs) and self.plain != other.plain
 
 
-def with_unknown_fields(schema: Schema[Any], key: str, stored: Any, value: Any, new: dict[str, Any]) -> dict[str, Any]:
-    """Return the data with which to overwrite ``stored``: ``new``, the encoded ``value``, and any unknown fields.
+def with_unknown_fields(schema: Schema[Any], key: str, stored: Any, new: dict[str, Any]) -> dict[str, Any]:
+    """Return the data with which to overwrite ``stored``. That is just ``new``, unless there are unknown fields.
 
     Only a valid record of the schema's own version has fields to keep. In an older version, an unknown field is one
     that the class has dropped since, and the fields of a newer version may mean something else.
@@ -99,10 +108,14 @@ def with_unknown_fields(schema: Schema[Any], key: str, stored: Any, value: Any, 
         known = schema.encode(key, old := schema.decode(key, stored), is_written=False)
     except SchemaError:  # the write repairs the record
         return new
+    if stored == known or (unknown := _find(stored, known, schema.shape)) is None:
+        return new
     try:
-        if stored == known or (unknown := _find(stored, known, schema.shape)) is None:
-            return new
-        merge = functools.partial(_merge, unknown, _Part(known, old), _Part(new, value))
+        value = schema.decode(key, new)
+    except SchemaError:  # the map raises its own error for data that it cannot store
+        value = None
+    merge = functools.partial(_merge, unknown, _Part(known, old), _Part(new, value))
+    try:
         merged = merge(None)
         if schema.shape is None and not _reads_as(schema, key, merged, new) and _reads_as(schema, key, new, new):
             # Without a shape, a name may only seem unknown, like a former alias or another spelling of a dict's key.
@@ -125,6 +138,7 @@ def _reads_as(schema: Schema[Any], key: str, stored: dict[str, Any], plain: dict
 def _find(stored: Any, known: Any, shape: Shape | None) -> _Unknown | None:
     """Return what ``stored`` has and ``known`` lacks, or None if there is nothing."""
     fields: dict[Any, Any] = {}
+    is_ambiguous = False
     shape = shape and shape.member(stored)
     if type(stored) is dict and type(known) is dict:
         if shape is None or isinstance(shape, RecordShape):  # a key that a validator drops from a dict is not a field
@@ -140,7 +154,7 @@ def _find(stored: Any, known: Any, shape: Shape | None) -> _Unknown | None:
                 if len(rest) == 1 or None is not _id_of(known[at]) == _id_of(stored[source]):
                     pairs[at] = source
                 elif _find(stored[source], known[at], shape and shape.part(source)):
-                    raise MismatchError(_AMBIGUOUS)
+                    is_ambiguous = True
     else:
         return None
     inner = {
@@ -148,7 +162,11 @@ def _find(stored: Any, known: Any, shape: Shape | None) -> _Unknown | None:
         for at, source in pairs.items()
         if _is_container(known[at]) and (found := _find(stored[source], known[at], shape and shape.part(source)))
     }
-    return _Unknown(fields, inner, isinstance(shape, TupleShape)) if fields or inner else None
+    return (
+        _Unknown(fields, inner, isinstance(shape, TupleShape), is_ambiguous)
+        if fields or inner or is_ambiguous
+        else None
+    )
 
 
 def _merge(unknown: _Unknown, known: _Part, new: _Part, names: set[Any] | None) -> Any:
@@ -178,13 +196,15 @@ def _merge(unknown: _Unknown, known: _Part, new: _Part, names: set[Any] | None) 
 # -- the identity of a list's items ------------------------------------------------------------------------------------
 
 
-def _id_of(item: Any) -> Hashable | None:
-    value = item.get(ID_FIELD) if type(item) is dict else None
+def _id_of(item: Any, name: str = ID_FIELD) -> Hashable | None:
+    value = item.get(name) if type(item) is dict else None
     return None if value is None or _is_container(value) else _fingerprint(value)
 
 
 def _same_items(old: _Part, new: _Part, unknown: _Unknown) -> Pairs:
     """Return the new position of each item that is still in a list. Raise MismatchError if that is ambiguous."""
+    if unknown.is_ambiguous and new.plain:
+        raise MismatchError(_AMBIGUOUS)
     if old.plain == new.plain:
         return {at: at for at in unknown.inner}
     pairs = _equal_items([*map(_fingerprint, old.plain)], [*map(_fingerprint, new.plain)])

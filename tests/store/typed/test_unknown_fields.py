@@ -1,6 +1,7 @@
 """With ``ignore_unknown=True``, an older release keeps the fields that a newer one has added."""
 
 import dataclasses
+import uuid
 from pathlib import PurePosixPath
 from typing import Literal
 
@@ -137,6 +138,18 @@ async def test_items_that_a_validator_changes_and_sorts_are_not_paired_by_positi
     orders = store.typed("", Order, ignore_unknown=True)
     with pytest.raises(SchemaError, match="either changed or replaced"):
         await transact(orders, "k", orders["k"])
+    await transact(orders, "k", Order([]))
+
+
+async def test_only_a_stored_field_is_an_id(store):
+    class Part(pydantic.BaseModel):
+        count: int
+        id: uuid.UUID = pydantic.Field(default_factory=uuid.uuid4, exclude=True)
+
+    whole = pydantic.create_model("Whole", part=Part)
+    await store.put("k", V1 | {"part": {"count": 1, "more": 1}})
+    await transact(store.typed("", whole, ignore_unknown=True), "k", whole(part=Part(count=2)))
+    assert {"count": 2, "more": 1} == store["k"]["part"]
 
 
 def tagged_models():
