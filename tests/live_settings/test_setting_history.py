@@ -170,9 +170,11 @@ async def test_other_peers_record_the_changes_that_no_writer_records(autojump_cl
         await peers["a"].store.put("s/low", 1)
         with attributed(Attribution("admin", "gateway", "why")):
             await peers["a"].store.put("s/low", 2)
+        await peers["b"].store.delete("s/low")
         await peers["b"].store.put("s/low", 3, ttl_s=1)
         await trio.sleep(10)
-        expected = [(None, 1, None, None), (1, 2, "gateway", "why"), (2, 3, "process", None), (3, None, "lease", None)]
+        expected = [(None, 1, None, None), (1, 2, "gateway", "why"), (2, None, "process", None)]
+        expected += [(None, 3, "process", None), (3, None, "lease", None)]
         assert expected == steps(stored(peers["a"]), "via", "comment")
         revision = peers["a"].store.revision
         await trio.sleep(60)
