@@ -188,5 +188,6 @@ def test_the_manuals_arguments_prevent_the_remaining_hangs(program):
     [(DATES, "early"), (DATES, "late"), (DATES.replace(", IGNORE", ""), "early")],
     ids=["imported before", "imported while frozen", "without ignore"],
 )
+@pytest.mark.slow_cases("imported while frozen")
 def test_dates_are_stored_and_read_during_and_after_a_freeze(program, imported):
     run(program, imported)
