@@ -5,11 +5,13 @@ from collections.abc import Collection, Iterator
 from typing import Any
 
 from replikv.control.client import ControlClient
+from replikv.errors import SchemaError
 from replikv.live_settings.declarations import prefixes_of
 from replikv.live_settings.history import setting_of
+from replikv.live_settings.temporary import refusal_message
 from replikv.machine.reserved_keys import DECLARATIONS_PREFIX, HISTORY_PREFIX, RESERVED_PREFIX
 
-__all__ = ["known_settings"]
+__all__ = ["check_may_expire", "known_settings"]
 
 
 def known_settings(peer: ControlClient, keys: Collection[str]) -> list[str]:
@@ -27,6 +29,12 @@ def known_settings(peer: ControlClient, keys: Collection[str]) -> list[str]:
     declared = {name.removeprefix(DECLARATIONS_PREFIX) for each in ranges for name in _keys(peer, **each)}
     recorded = set(map(setting_of, _keys(peer, prefix=HISTORY_PREFIX + common)))
     return [key for key in keys if key in recorded or not declared.isdisjoint(prefixes_of(key))]
+
+
+def check_may_expire(peer: ControlClient, permanent: Collection[str]) -> None:
+    """Raise SchemaError if one of these keys, which have permanent values and are to get a TTL, is a known setting."""
+    if settings := known_settings(peer, permanent):
+        raise SchemaError(refusal_message(key := min(settings)), key, "", None)
 
 
 def _keys(peer: ControlClient, **selection: Any) -> Iterator[str]:

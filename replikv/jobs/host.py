@@ -13,6 +13,7 @@ import trio
 
 from replikv.jobs.eligibility import Hold
 from replikv.process import servers
+from replikv.process.contexts import set_to
 from replikv.process.exception_groups import leaves
 from replikv.process.signals import has_stop_signal, interrupt_count
 from replikv.process.switch import Switch
@@ -114,19 +115,13 @@ class JobHost:
         if has_stop_signal() or servers.is_stopping():
             self._prepare_for_wait()
 
-    @contextlib.contextmanager
-    def calling(self, is_active: Callable[[], bool]) -> Iterator[None]:
+    def calling(self, is_active: Callable[[], bool]) -> contextlib.AbstractContextManager[None]:
         """Mark the current context as that of a job's function. Tasks that inherit it may outlast ``is_active``.
 
         A child that the function forks is not part of the call, and has to start its own cluster.
         """
         pid = os.getpid()
-        token = _job.set((self, lambda: pid == os.getpid() and is_active()))
-        try:
-            yield
-        finally:
-            with contextlib.suppress(ValueError):  # the garbage collector is closing a coroutine
-                _job.reset(token)
+        return set_to(_job, (self, lambda: pid == os.getpid() and is_active()))
 
     @contextlib.contextmanager
     def unfenced_run(self) -> Iterator[None]:

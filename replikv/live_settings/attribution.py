@@ -10,12 +10,12 @@ import functools
 import os
 import socket
 import sys
-from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import PurePath
 from typing import Final
 
 from replikv.errors import ConfigurationError
+from replikv.process.contexts import set_to
 
 __all__ = ["Attribution", "attributed", "current_attribution", "this_process"]
 
@@ -49,15 +49,9 @@ current_attribution: Final = contextvars.ContextVar[Attribution | None]("attribu
 """The origin of the current task's writes, or None if they come from the application itself."""
 
 
-@contextlib.contextmanager
-def attributed(attribution: Attribution) -> Iterator[None]:
+def attributed(attribution: Attribution) -> contextlib.AbstractContextManager[None]:
     """Attribute the writes that the current task makes inside the block."""
-    token = current_attribution.set(attribution)
-    try:
-        yield
-    finally:
-        with contextlib.suppress(ValueError):  # the garbage collector is closing a coroutine
-            current_attribution.reset(token)
+    return set_to(current_attribution, attribution)
 
 
 def this_process() -> Attribution:

@@ -9,7 +9,7 @@ without one. The replicas decide that, so a concurrent write cannot slip in afte
 import contextlib
 import contextvars
 import json
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from typing import Any, Final
 
 from replikv.errors import EncodingError, SchemaError
@@ -20,6 +20,7 @@ from replikv.machine.record import Record, mod_revision_of, value_of
 from replikv.machine.reserved_keys import RESERVED_PREFIX
 from replikv.machine.txn import Comparison, Put, RawTxn, Relation, Step, Target, TransactResult
 from replikv.machine.values import decode_value, encode_value
+from replikv.process.contexts import set_to
 
 __all__ = [
     "abort_step",
@@ -37,15 +38,9 @@ QUOTED_BYTES_MAX: Final = 1000
 may_replace_permanent: Final = contextvars.ContextVar("may_replace_permanent", default=False)
 
 
-@contextlib.contextmanager
-def replacing_permanent(is_allowed: bool) -> Iterator[None]:
+def replacing_permanent(is_allowed: bool) -> contextlib.AbstractContextManager[None]:
     """Lift the rule for the current task. An import needs that for values that it has only just stored itself."""
-    token = may_replace_permanent.set(is_allowed)
-    try:
-        yield
-    finally:
-        with contextlib.suppress(ValueError):  # the garbage collector is closing a coroutine
-            may_replace_permanent.reset(token)
+    return set_to(may_replace_permanent, is_allowed)
 
 
 def abort_step(key: str) -> Put:
