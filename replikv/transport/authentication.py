@@ -1,4 +1,4 @@
-"""Shared-secret authentication. Two peers prove that they know the secret, then authenticate each frame with a MAC.
+"""Shared-secret authentication: the proofs that two peers know the secret, and the keys that they derive from it.
 
 All functions operate on bytes and do no I/O. See ``docs/format.md`` for the layout and ``docs/security.md`` for the
 guarantees.
@@ -10,8 +10,8 @@ of which contains a fresh nonce. A proof is therefore invalid:
 - in the other direction (reflection), because each use of the secret has its own label;
 - with a different purpose, node id, protocol version or mechanism (downgrade), because the transcript contains them.
 
-The frame keys, one per direction, are derived in the same way. Unlike with TLS, the end of a channel is not
-authenticated, so an attacker can truncate one. The reader detects this because it knows how much data to expect.
+From version 2 on, the transcript also identifies the certificate TLS session around the connection, if there is one, so
+a proof cannot be relayed from one session to another. A connection's keys are derived in the same way as its proofs.
 """
 
 import enum
@@ -20,21 +20,17 @@ import hmac
 import os
 import secrets
 import struct
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from replikv.errors import ConfigurationError
-from replikv.transport.wire import FrameDecoder, ProtocolError, encode_frames
 
 __all__ = [
     "HMAC_SHA256",
-    "MAC_BYTES",
     "NONCE_BYTES",
     "SECRETS_MAX",
     "SECRET_BYTES_MIN",
     "Label",
-    "MacFrameDecoder",
-    "MacFrameEncoder",
     "SharedSecret",
     "generate_nonce",
     "tag",
@@ -54,11 +50,6 @@ SECRETS_MAX: Final = 4
 NONCE_BYTES: Final = 32
 PROOF_BYTES: Final = hashlib.sha256().digest_size
 
-MAC_BYTES: Final = 16
-"""The length of a frame's MAC, which is HMAC-SHA-256 truncated to 128 bits (RFC 2104, section 5). An attacker gets only
-one attempt, because the first invalid MAC closes the connection."""
-
-_SEQUENCE: Final = struct.Struct(">Q")
 _LENGTH: Final = struct.Struct(">I")
 
 
@@ -67,7 +58,7 @@ SECRET_VARIABLE: Final = "REPLIKV_SECRET"  # noqa: S105  # the name of the varia
 per line."""
 
 
-class Label(enum.Enum):
+class Label(bytes, enum.Enum):
     """The domain separation label of an HMAC tag.
 
     Each label is used by one side at one step. The values are part of the protocol and must never change.
@@ -79,9 +70,8 @@ class Label(enum.Enum):
     """The label for the responder's final proof, which completes the handshake."""
     DIALER_REFUSES = b"dialer refuses"
     RESPONDER_REFUSES = b"responder refuses"
-    FRAMES_OF_DIALER = b"frames of dialer"
-    """The label used to derive the key for frames sent by the dialer."""
-    FRAMES_OF_RESPONDER = b"frames of responder"
+    PRE_SHARED_KEY = b"pre-shared key"
+    """The label for the key with which both sides start TLS (``psk.py``)."""
 
 
 def generate_nonce() -> bytes:
@@ -89,17 +79,17 @@ def generate_nonce() -> bytes:
     return secrets.token_bytes(NONCE_BYTES)
 
 
-def transcript_of(hello: bytes, challenge: bytes) -> bytes:
-    """Return the 32-byte hash of the hello and challenge frames."""
+def transcript_of(hello: bytes, challenge: bytes, binding: bytes = b"") -> bytes:
+    """Return the 32-byte hash of the hello and challenge frames, and of the channel binding if there is one."""
     digest = hashlib.sha256()
-    for body in (hello, challenge):
+    for body in filter(None, (hello, challenge, binding)):
         digest.update(_LENGTH.pack(len(body)) + body)
     return digest.digest()
 
 
-def tag(secret: bytes, label: Label, transcript: bytes, reason: str = "") -> bytes:
+def tag(secret: bytes, label: bytes, transcript: bytes, reason: str = "") -> bytes:
     """Compute an HMAC tag for use as a proof or a key. For a refusal, the tag also authenticates ``reason``."""
-    return hmac.digest(secret, b"replikv 1 " + label.value + b"\0" + transcript + reason.encode(), "sha256")
+    return hmac.digest(secret, b"replikv 1 " + label + b"\0" + transcript + reason.encode(), "sha256")
 
 
 class SharedSecret:
@@ -184,48 +174,3 @@ def _as_bytes(secret: str | bytes) -> bytes:
             " secrets.token_urlsafe(32)"
         )
     return data
-
-
-# -- frames ------------------------------------------------------------------------------------------------------------
-
-
-def _frame_mac(keyed: hmac.HMAC, count: int, frame: bytes) -> bytes:
-    mac = keyed.copy()  # unlike hmac.digest, this keeps the GIL for a small frame, and does not set up the key again
-    mac.update(_SEQUENCE.pack(count) + frame)
-    return mac.digest()[:MAC_BYTES]
-
-
-class MacFrameEncoder:
-    """Appends a MAC to each outgoing frame of a connection. Frames must be encoded in the order they are sent."""
-
-    def __init__(self, key: bytes) -> None:
-        self._keyed = hmac.new(key, digestmod="sha256")
-        self._count = 0
-
-    def encode(self, frames: Iterable[bytes]) -> bytes:
-        """Encode the frames like :func:`encode_frames`, appending a MAC to each."""
-        signed = []
-        for frame in frames:
-            signed.append(frame + _frame_mac(self._keyed, self._count, frame))
-            self._count += 1
-        return encode_frames(signed)
-
-
-class MacFrameDecoder(FrameDecoder):
-    """Splits a stream into frames and verifies their MACs, to detect altered, lost, replayed or reordered frames."""
-
-    def __init__(self, limit: int, key: bytes) -> None:
-        super().__init__(limit + MAC_BYTES)
-        self._keyed = hmac.new(key, digestmod="sha256")
-        self._count = 0
-
-    def feed(self, data: bytes) -> list[bytes]:
-        """Consume received bytes and return any complete frames, without their MACs. Raises ProtocolError."""
-        return [self._verify(frame) for frame in super().feed(data)]
-
-    def _verify(self, signed: bytes) -> bytes:
-        frame = signed[:-MAC_BYTES]
-        if not hmac.compare_digest(_frame_mac(self._keyed, self._count, frame), signed[-MAC_BYTES:]):
-            raise ProtocolError(f"frame {self._count} of this connection was changed in transit: its MAC is invalid")
-        self._count += 1
-        return frame

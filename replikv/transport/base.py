@@ -18,7 +18,7 @@ from replikv.settings import Settings
 __all__ = ["PROTOCOL_MAX", "PROTOCOL_MIN", "Channel", "Hello", "Receiver", "Transport"]
 
 PROTOCOL_MIN = 1
-PROTOCOL_MAX = 1
+PROTOCOL_MAX = 2
 """The range of peer protocol versions that this release supports. Two peers use the highest version they share."""
 
 ORIGIN = "origin"

@@ -12,14 +12,16 @@ import trio
 
 from replikv.errors import InternalError
 from replikv.process.forks import register_at_fork
-from replikv.transport.authentication import MacFrameDecoder, MacFrameEncoder
+from replikv.transport.authentication import Label
 from replikv.transport.base import Channel, Hello
 from replikv.transport.certificates import Validity
-from replikv.transport.handshake import HANDSHAKE_BYTES_MAX, MAGIC, REFUSAL_WITHOUT_TLS, Handshake
+from replikv.transport.handshake import HANDSHAKE_BYTES_MAX, MAGIC, REFUSAL_WITHOUT_TLS, Handshake, Initiator
 from replikv.transport.options import enable_keepalive, try_option
+from replikv.transport.psk import PskSession
 from replikv.transport.refusals import TLS, UNVERIFIED
 from replikv.transport.sending import NoSigpipeStream
 from replikv.transport.tls import TlsSession
+from replikv.transport.version1.frame_macs import MacFrameDecoder, MacFrameEncoder, frame_keys
 from replikv.transport.wire import (
     HEADER_BYTES,
     DeclinedError,
@@ -87,8 +89,10 @@ def set_tcp_options(stream: trio.SocketStream, dead_after_s: float) -> None:
 class Connection(trio.abc.AsyncResource):
     """A stream of frames to another peer. Every failure is raised as a PeerConnectionError.
 
-    :meth:`encode` also adds MACs and encrypts, where enabled, so everything that is encoded must be sent, and in the
-    same order.
+    :meth:`encode` also encrypts, where enabled, so everything that is encoded must be sent, and in the same order.
+
+    Invariant: after a version 2 handshake with a secret, frames travel only through TLS or a socket file. The
+    connection adds TLS with a pre-shared key unless it already has one of the two, and fails if that does not succeed.
     """
 
     def __init__(self, stream: trio.SocketStream) -> None:
@@ -96,9 +100,28 @@ class Connection(trio.abc.AsyncResource):
         self._tls: TlsSession | None = None
         self._plain = b""
         """Decrypted bytes that ``receive`` has not returned yet."""
+        self._is_local = stream.socket.family not in (stdlib_socket.AF_INET, stdlib_socket.AF_INET6)
+        """Whether this is a connection through a socket file, which the data directory's permissions protect."""
         self._receive_key = b""
         self._encode: Callable[[Iterable[bytes]], bytes] = encode_frames
         register_at_fork(self)
+
+    @property
+    def is_open(self) -> bool:
+        """Whether this side has not closed the connection yet."""
+        return self._stream.socket.fileno() >= 0
+
+    @property
+    def is_private(self) -> bool:
+        """Whether nobody else can read the frames."""
+        return self._tls is not None or self._is_local
+
+    @property
+    def binding(self) -> bytes:
+        """The channel binding for the handshake: what already makes the connection private, or else empty bytes."""
+        if self._tls is not None:
+            return b"tls " + self._tls.binding()
+        return b"local" if self._is_local else b""
 
     def encode(self, frames: Iterable[bytes]) -> bytes:
         """Encode frames for sending. The results of successive calls must be sent in order."""
@@ -135,7 +158,7 @@ class Connection(trio.abc.AsyncResource):
             raise ConnectionLostError(str(exc)) from exc
 
     async def start_tls(self, session: TlsSession) -> None:
-        """Perform the TLS handshake and enable encryption. Raises UnauthenticatedError or ConnectionLostError."""
+        """Perform the TLS handshake and enable encryption. Raises PeerConnectionError."""
         error = session.do_handshake(b"")
         while True:
             outgoing = session.outgoing()
@@ -148,7 +171,7 @@ class Connection(trio.abc.AsyncResource):
             data = await self._receive_raw(RECEIVE_BYTES_MAX)
             if not data:
                 raise ConnectionLostError(f"the remote peer closed the connection during the {TLS} handshake")
-            if data.startswith(MAGIC, HEADER_BYTES):
+            if data.startswith(MAGIC, HEADER_BYTES) and not isinstance(session, PskSession):
                 await self.send(REFUSAL_WITHOUT_TLS)
                 raise UnauthenticatedError(
                     f"this peer uses {TLS}, but the remote peer does not: configure both the same way"
@@ -158,9 +181,9 @@ class Connection(trio.abc.AsyncResource):
         self._plain = session.decrypt(b"") or b""  # data that arrived with the last handshake message
 
     async def do_handshake(self, handshake: Handshake) -> Hello:
-        """Perform the replikv handshake and return the remote peer's hello. Raises PeerConnectionError.
+        """Perform the replikv handshake, protect the connection, and return the remote peer's hello.
 
-        Any bytes that follow the handshake are left for the caller to read.
+        Any bytes that follow are left for the caller to read. Raises PeerConnectionError.
         """
         outgoing = handshake.start()
         while True:
@@ -170,9 +193,8 @@ class Connection(trio.abc.AsyncResource):
                 raise self._refused(handshake, handshake.refusal)
             if handshake.established:
                 assert handshake.theirs is not None
-                if handshake.keys is not None:
-                    send_key, self._receive_key = handshake.keys
-                    self._encode = MacFrameEncoder(send_key).encode
+                if handshake.has_secret:
+                    await self._protect(handshake)
                 return handshake.theirs
             header = await self._receive_exactly(HEADER_BYTES)
             if header.startswith(TLS_RECORDS):
@@ -182,6 +204,14 @@ class Connection(trio.abc.AsyncResource):
                     f"the remote peer uses {TLS}, but this peer does not: configure both the same way"
                 )
             outgoing = handshake.receive(await self._receive_exactly(frame_length(header, HANDSHAKE_BYTES_MAX)))
+
+    async def _protect(self, handshake: Handshake) -> None:
+        if handshake.version == 1:
+            send_key, self._receive_key = frame_keys(handshake)
+            self._encode = MacFrameEncoder(send_key).encode
+        elif not self.is_private:
+            key = handshake.derive_key(Label.PRE_SHARED_KEY)
+            await self.start_tls(PskSession(key, is_dialer=isinstance(handshake, Initiator)))
 
     def identify(self, hello: Hello) -> Hello | str:
         """Return the remote peer's hello for the receiver, or the reason why its certificate does not match."""

@@ -14,6 +14,9 @@ own ``proof`` right after the challenge. Each side thus authenticates the other 
 can trust its hello and any refusal. Authentication is not negotiated: a peer with a secret never accepts a peer without
 one, unless its operator has made the secret optional with ``no_auth``.
 
+The proofs cover both sides' version ranges, so nobody without the secret can lower the version. Whether encryption
+follows (``connection.py``) depends only on that version and on the channel binding, which the proofs cover too.
+
 No other module sees data from a peer that has not been admitted. See ``docs/format.md`` for the layout.
 """
 
@@ -211,8 +214,10 @@ class Handshake(abc.ABC):
     _their_refusal_label: Label
     """The label used to authenticate the remote peer's refusals."""
 
-    def __init__(self, hello: Hello, secret: SharedSecret | None) -> None:
+    def __init__(self, hello: Hello, secret: SharedSecret | None, binding: bytes) -> None:
+        """``binding`` is the connection's channel binding (:attr:`Connection.binding`)."""
         self._ours = hello
+        self._binding = binding
         self._secrets = secret
         self._auth = AUTH_NONE if secret is None else HMAC_SHA256
         self._nonce = b"" if secret is None else generate_nonce()
@@ -236,8 +241,17 @@ class Handshake(abc.ABC):
         self.remote_has_no_secret = False
         """Whether the remote peer's refusal says that it has no secret. Anyone on the network can forge that."""
         self.established = False
-        self.keys: tuple[bytes, bytes] | None = None
-        """The MAC keys for outgoing and incoming frames, or None if there is no secret."""
+
+    @property
+    def has_secret(self) -> bool:
+        """Whether the remote peer has proved that it knows one of our secrets."""
+        return bool(self._secret)
+
+    def derive_key(self, label: bytes) -> bytes:
+        """Return a key that only the two sides of this connection know. Requires :attr:`has_secret`."""
+        assert self.established
+        assert self._secret
+        return tag(self._secret, label, self._transcript)
 
     @abc.abstractmethod
     def start(self) -> bytes:
@@ -311,6 +325,9 @@ class Handshake(abc.ABC):
             )
         return None
 
+    def _record_transcript(self, hello: bytes, challenge: bytes) -> None:
+        self._transcript = transcript_of(hello, challenge, self._binding if self.version > 1 else b"")
+
     def _remote(self) -> Hello:
         assert self.theirs is not None
         return self.theirs
@@ -340,9 +357,15 @@ class Initiator(Handshake):
     _their_refusal_label = Label.RESPONDER_REFUSES
 
     def __init__(
-        self, hello: Hello, purpose: str, admit: Callable[[Hello], str | None], secret: SharedSecret | None = None
+        self,
+        hello: Hello,
+        purpose: str,
+        admit: Callable[[Hello], str | None],
+        secret: SharedSecret | None = None,
+        *,
+        binding: bytes = b"",
     ) -> None:
-        super().__init__(hello, secret)
+        super().__init__(hello, secret, binding)
         self._purpose = purpose
         self._admit = admit
         self._hello = b""
@@ -366,13 +389,8 @@ class Initiator(Handshake):
             self._check_empty(proof)
         elif not self._proved:
             return self._on_proof(proof, self._secrets)
-        else:
-            if self._secrets.known(Label.ADMITTED, self._transcript, proof) != self._secret:
-                raise ProtocolError("the responder admitted us with an invalid proof")
-            self.keys = (
-                tag(self._secret, Label.FRAMES_OF_DIALER, self._transcript),
-                tag(self._secret, Label.FRAMES_OF_RESPONDER, self._transcript),
-            )
+        elif self._secrets.known(Label.ADMITTED, self._transcript, proof) != self._secret:
+            raise ProtocolError("the responder admitted us with an invalid proof")
         self.established = True
         return b""
 
@@ -384,7 +402,7 @@ class Initiator(Handshake):
         if reason is not None:
             return self._refuse(reason)
         if self._secrets is not None:
-            self._transcript = transcript_of(self._hello, body)
+            self._record_transcript(self._hello, body)
             return b""
         return self._decide()
 
@@ -424,8 +442,9 @@ class Responder(Handshake):
         secret: SharedSecret | None = None,
         *,
         no_auth: bool = False,
+        binding: bytes = b"",
     ) -> None:
-        super().__init__(hello, secret)
+        super().__init__(hello, secret, binding)
         self._no_auth = no_auth
         self._admit = admit
 
@@ -454,11 +473,6 @@ class Responder(Handshake):
         reason = self._admit(self._remote(), self.purpose)
         if reason is not None:
             return self._refuse(reason)
-        if self._secret:
-            self.keys = (
-                tag(self._secret, Label.FRAMES_OF_RESPONDER, self._transcript),
-                tag(self._secret, Label.FRAMES_OF_DIALER, self._transcript),
-            )
         self.established = True
         return self._proof(Label.ADMITTED)
 
@@ -474,5 +488,5 @@ class Responder(Handshake):
         challenge = _encode("challenge", _hello_fields(self._ours, self.purpose, self._auth, self._nonce))
         if self._secrets is None:
             return challenge
-        self._transcript = transcript_of(body, challenge[HEADER_BYTES:])
+        self._record_transcript(body, challenge[HEADER_BYTES:])
         return challenge + _encode("proof", {"proof": self._secrets.proofs(self._transcript)})

@@ -39,17 +39,25 @@ from replikv.transport.protection import (
     resolve_no_auth,
     variable_requires_names,
 )
+from replikv.transport.psk import require_psk_support
 from replikv.transport.renewal import OwnCertificate, RenewalWatch
 from replikv.transport.tls import TlsContexts
 from replikv.transport.tls_files import TlsFiles, TlsVariables
 from replikv.transport.wire import PeerConnectionError, RefusedError, RenewalNeededError, UnauthenticatedError
 
-__all__ = ["TcpTransport", "adapt_to_single_host", "needs_loopback", "own_certificate", "secret_of"]
+__all__ = [
+    "TcpTransport",
+    "adapt_to_single_host",
+    "needs_loopback",
+    "own_certificate",
+    "secret_of",
+    "unencrypted_notices",
+]
 
 HANDSHAKES_MAX: Final = 64
 """The maximum number of inbound handshakes in progress. At this limit, a new connection evicts the oldest handshake.
 A handshake normally takes only milliseconds, so the oldest is the least likely to succeed. OpenSSH's equivalent limit,
-MaxStartups, is 100. Each handshake uses about 4 KiB of memory, or 100 KiB with TLS."""
+MaxStartups, is 100. Each handshake uses about 4 KiB of memory, or 100 KiB once it uses TLS."""
 
 CONNECTIONS_MAX: Final = 1024
 """The maximum number of open connections from members. A voter in a 50-process cluster has about 100."""
@@ -80,10 +88,10 @@ class TcpTransport(LinkedTransport):
     refuses to listen anywhere but on loopback, unless ``no_auth`` is true.
 
     Args:
-        secret: a shared secret of at least 16 bytes. Both sides of a connection prove that they know it, and every
-            frame carries a MAC, so an attacker cannot modify or replay frames. Frames are not encrypted. To rotate the
-            secret, pass a list. Any two peers must have at least one secret in common. A trailing newline is ignored.
-        tls: the credentials used to encrypt all connections. Each side needs a certificate from a CA that the other
+        secret: a shared secret of at least 16 bytes. Both sides of a connection prove that they know it, and encrypt
+            their traffic with TLS 1.3, using a key that is derived from it. To rotate the secret, pass a list. Any two
+            peers must have at least one secret in common. A trailing newline is ignored.
+        tls: certificates, which authenticate and encrypt all connections. Each side needs one from a CA that the other
             side trusts. Pass :class:`TlsFiles`, or two SSL contexts, one for accepting and one for dialing, or a single
             ``ssl.PROTOCOL_TLS`` context for both. The contexts must require certificates.
         tls_names: whether a peer's certificate must list its node id, or for a worker or a command, that of its host,
@@ -127,6 +135,8 @@ class TcpTransport(LinkedTransport):
         self._tls = None if tls is None else TlsContexts(tls, names=names)
         if tls is not None:
             check_hostname_variable(tls)
+        elif self._secret is not None:
+            require_psk_support()
         self.__reset()
 
     def _share_credentials(self, other: TcpTransport) -> None:
@@ -154,6 +164,8 @@ class TcpTransport(LinkedTransport):
         self._renewal = RenewalWatch()
         self._listen_problems: list[str] = []
         """The problems with the listen address that :meth:`doctor` reports."""
+        self._unencrypted: weakref.WeakKeyDictionary[Connection, str] = weakref.WeakKeyDictionary()
+        """The established connections that others can read, with the remote peer's node id. Some may be closed."""
         self._channels_out: weakref.WeakSet[Connection] = weakref.WeakSet()
         """The connections that carry outbound channels. Each belongs to the caller that opened it, but is also closed
         when ``run`` exits."""
@@ -251,6 +263,10 @@ class TcpTransport(LinkedTransport):
     def doctor(self) -> list[str]:
         """Implement :meth:`Transport.doctor`. Reports problems with the listen address and with certificates."""
         return [*self._listen_problems, *self._renewal.findings()]
+
+    def _record_privacy(self, connection: Connection, theirs: Hello) -> None:
+        if self._secret is not None and not connection.is_private:
+            self._unencrypted[connection] = theirs.node_id
 
     @trio.lowlevel.enable_ki_protection
     async def _probe_certificate(self, node_id: str) -> None:
@@ -371,8 +387,9 @@ class TcpTransport(LinkedTransport):
                 if session is not None:
                     await connection.start_tls(session)
                     on_tls(connection)
-                handshake = Initiator(hello(), purpose, functools.partial(_admit_identified, connection, admit), secret)
-                await connection.do_handshake(handshake)
+                admit_identified = functools.partial(_admit_identified, connection, admit)
+                handshake = Initiator(hello(), purpose, admit_identified, secret, binding=connection.binding)
+                self._record_privacy(connection, await connection.do_handshake(handshake))
             except BaseException as exc:
                 await connection.aclose()
                 may_retry = self._no_auth and secret is not None and isinstance(exc, UnauthenticatedError)
@@ -420,6 +437,7 @@ class TcpTransport(LinkedTransport):
             else:
                 if purpose != CALL:
                     self._renewal.record(hello.node_id, connection)
+                self._record_privacy(connection, hello)
                 await self._serve(connection, hello, purpose)
             finally:
                 self._accepted.pop(connection, None)
@@ -437,7 +455,9 @@ class TcpTransport(LinkedTransport):
                 if self._tls is not None:
                     await connection.start_tls(self._tls.accept())
                 admit = functools.partial(self._admit, connection)
-                handshake = Responder(self._receiver.hello(), admit, self._secret, no_auth=self._no_auth)
+                handshake = Responder(
+                    self._receiver.hello(), admit, self._secret, no_auth=self._no_auth, binding=connection.binding
+                )
                 try:
                     hello = connection.identify(await connection.do_handshake(handshake))
                 except RefusedError as refusal:
@@ -533,6 +553,15 @@ def needs_loopback(transport: TcpTransport) -> bool:
 def secret_of(transport: object) -> tuple[SharedSecret | None, bool]:
     """Return a transport's secret, if it has one, and whether it also admits peers without a secret."""
     return (transport._secret, transport._no_auth) if isinstance(transport, TcpTransport) else (None, False)
+
+
+def unencrypted_notices(transport: object) -> list[str]:
+    """Return the notice about open connections that are not encrypted although the transport has a secret, if any."""
+    known = transport._unencrypted.copy() if isinstance(transport, TcpTransport) else {}
+    if not (node_ids := sorted({node_id for connection, node_id in known.items() if connection.is_open})):
+        return []
+    names = ", ".join(node_ids)
+    return [f"traffic with {names} is not encrypted: both sides need the secret, and replikv 0.8 or later"]
 
 
 def own_certificate(transport: object) -> OwnCertificate | None:

@@ -34,8 +34,8 @@ __all__ = [
     "verify_presented",
 ]
 
-RECORDS_BYTES_MAX: Final = 64 * 1024
-"""The maximum size of one SSLObject.read call. A single socket read rarely returns more."""
+RECORD_BYTES_MAX: Final = 16 * 1024
+"""The most plaintext in a TLS record (RFC 8446, section 5.1). One SSLObject.read call returns one record."""
 
 ROUNDS_MAX: Final = 4
 """The maximum number of round trips in a TLS handshake. It normally takes 2."""
@@ -275,7 +275,7 @@ class TlsSession:
         except ssl.SSLWantReadError:
             return None
         except ssl.SSLError as exc:
-            error = _tls_error(exc)
+            error = self._error(exc)
             error.__cause__ = exc
             return error
         self.established = True
@@ -302,12 +302,14 @@ class TlsSession:
             self._incoming.write(data)
         plain: list[bytes] = []
         try:
-            while part := self._object.read(RECORDS_BYTES_MAX):
+            while part := self._object.read(RECORD_BYTES_MAX):
                 plain.append(part)
+                if not self._incoming.pending:
+                    break  # another read would release the GIL only to raise SSLWantReadError
         except ssl.SSLWantReadError:
             return b"".join(plain)
         except ssl.SSLError as exc:
-            raise _tls_error(exc) from exc
+            raise self._error(exc) from exc
         return b"".join(plain) or None
 
     def close_notify(self) -> bytes:
@@ -315,6 +317,15 @@ class TlsSession:
         with contextlib.suppress(ssl.SSLError):
             self._object.unwrap()
         return self._outgoing.read()
+
+    def _error(self, exc: ssl.SSLError) -> PeerConnectionError:
+        return _tls_error(exc)
+
+    def binding(self) -> bytes:
+        """Return a value that is the same on both sides and unique to this session: the dialer's Finished message."""
+        binding = self._object.get_channel_binding("tls-unique")
+        assert binding, "the handshake has finished"
+        return binding
 
     def validity(self) -> Validity | None:
         """Return the validity period of the remote peer's certificate."""

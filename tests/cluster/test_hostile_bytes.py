@@ -76,9 +76,10 @@ from replikv.raft.messages import (
     TimeoutNow,
     TransferLeadership,
 )
-from replikv.transport.authentication import MacFrameDecoder, MacFrameEncoder, SharedSecret
+from replikv.transport.authentication import SharedSecret
 from replikv.transport.base import Hello
 from replikv.transport.handshake import CALL, CHANNEL, HANDSHAKE_BYTES_MAX, MAGIC, Initiator, Responder
+from replikv.transport.version1.frame_macs import MacFrameDecoder, MacFrameEncoder
 from replikv.transport.wire import FrameDecoder, ProtocolError, encode_frames
 
 A = Hello(cluster_id="c", node_id="a", incarnation="i-a", bound_index=3, address="10.0.0.1:7001", attributes={"x": "y"})
