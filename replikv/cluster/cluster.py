@@ -35,7 +35,7 @@ from replikv.jobs.host import JobHost
 from replikv.jobs.status import job_findings, job_notices
 from replikv.machine.base import StateMachine
 from replikv.machine.custom import raising_original
-from replikv.peer.membership.attributes import LEARNER
+from replikv.peer.membership.description import Description
 from replikv.peer.monitoring.metrics import Metrics
 from replikv.peer.monitoring.status import Status
 from replikv.peer.peer import Peer
@@ -702,7 +702,7 @@ class Cluster(ClusterBase):
         check_node_id(node_id)
         check_address(node_id, address)
         kind = ChangeKind.ADD_LEARNER if learner else ChangeKind.ADD_VOTER
-        attributes = {LEARNER: "always"} if learner else None
+        attributes = Description(is_permanent_learner=True).encode() if learner else None
         await self._change([MemberChange(kind, node_id, address, attributes=attributes)], force)
 
     async def remove_member(self, node_id: str, *, force: bool = False) -> None:

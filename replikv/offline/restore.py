@@ -40,7 +40,8 @@ from replikv.offline.expiring import expiring_keys
 from replikv.offline.recover import OpaqueMachine, replay
 from replikv.offline.revisions import revisions_to_skip
 from replikv.peer.membership.admission import cluster_id_of
-from replikv.peer.membership.restoring import restoring_attributes
+from replikv.peer.membership.description import Description
+from replikv.peer.membership.restoring import restoring_voters
 from replikv.raft.entries import SnapshotMetadata
 from replikv.raft.membership import MemberRecord, Membership
 from replikv.settings import Settings
@@ -206,7 +207,8 @@ def _first_snapshot(node_id: str, members: Mapping[str, str], skipped: int) -> S
     initial, voter = Membership.of_voters(members), min(members)
     if len(members) == 1:
         return SnapshotMetadata(_FIRST_INDEX, _FIRST_TERM, initial)
-    record = MemberRecord(members[voter], attributes=restoring_attributes(initial, Settings()))
+    description = Description(restoring_voters=restoring_voters(initial, Settings()))
+    record = MemberRecord(members[voter], attributes=description.encode())
     roles = Membership(voters=frozenset({voter}), learners=initial.voters - {voter})
     # An index must identify a state, even if the voter is restored again before the others have recorded its directory.
     index = _FIRST_INDEX + (skipped if node_id == voter else 0)

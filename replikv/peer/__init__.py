@@ -10,7 +10,7 @@
 - Detecting a disk rollback: ``bootstrap/disk_rollback.py``.
 - Quorum recovery: ``bootstrap/quorum_recovery.py``. ``seeding.py`` restarts the log after that or a restore.
 - Who may connect, and what happens to a connection: ``membership/admission.py`` and ``network/connections.py``.
-- A member's attributes and its kind: ``membership/attributes.py``.
+- What a member says about itself: ``membership/description.py``. What peers of 0.7.0 need instead: ``version1.py``.
 - How long a peer has been without a leader: ``leader_contact.py``.
 - Which members vote, and when one is replaced or removed: ``membership/voters.py``.
 - When writes wait for a second pod: ``membership/copies.py``.

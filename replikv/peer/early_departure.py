@@ -23,11 +23,10 @@ import trio
 
 from replikv.errors import ClusterClosedError
 from replikv.peer.membership.announcements import Announcements, announced_with
-from replikv.peer.membership.attributes import COPIES, LEARNER, is_permanent_learner
 from replikv.peer.membership.copies import COPIES_MIN
 from replikv.peer.membership.demotion import demote_self
+from replikv.peer.membership.description import Description
 from replikv.peer.runtime import Runtime
-from replikv.transport.tls import HOST
 
 __all__ = ["depart_early"]
 
@@ -47,9 +46,8 @@ async def depart_early(
     Pass ``at_once`` for a peer that has started during the wait, so that no leader promotes it needlessly.
     """
     admission, settings = current().admission, current().settings
-    attributes = admission.hello().attributes
-    can_vote = not is_permanent_learner(attributes)
-    if not can_vote and not (HOST in attributes and admission.own_kind.is_ephemeral):
+    can_vote = not admission.own.is_permanent_learner
+    if not can_vote and not (admission.own.host and admission.own_kind.is_ephemeral):
         return
     is_durable = admission.own_kind.is_durable
     # The announcement outlasts the scope, because withdrawing it would compete with the final demotion.
@@ -69,11 +67,11 @@ async def depart_early(
 async def _give_up_vote(runtime: Runtime) -> None:
     """Become a learner that no leader promotes, if the members that are staying can do without this peer."""
     admission, node_id = runtime.admission, runtime.identity.node_id
-    if LEARNER in (own := admission.hello().attributes) and not admission.membership.is_voter(node_id):
+    if not admission.own.may_vote and not admission.membership.is_voter(node_id):
         return
     voters = admission.membership.voters - {node_id}
     # The quorum may rest on voters that are waiting for jobs too, because each of those makes the same check.
-    needed, majority = COPIES_MIN if COPIES in own else 1, len(voters) // 2 + 1
+    needed, majority = COPIES_MIN if admission.own.needs_second_copy else 1, len(voters) // 2 + 1
     if len(staying := _staying(runtime)) >= needed:
         alive = await _responding(runtime, staying | voters)
         if len(alive & staying & _staying(runtime)) >= needed and len(alive) >= majority:
@@ -101,7 +99,7 @@ def _has_staying_worker(runtime: Runtime) -> bool:
     """Return whether a connected worker of this peer's host is not known to be shutting down."""
     finishing = announced_with(runtime, FINISHING)
     return any(
-        member.attributes.get(HOST) == runtime.identity.node_id and runtime.address_book.connected(node_id)
+        Description.of(member).host == runtime.identity.node_id and runtime.address_book.connected(node_id)
         for node_id, member in runtime.admission.membership.members.items()
         if node_id not in finishing
     )

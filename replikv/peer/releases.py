@@ -6,10 +6,9 @@ with ``Denial.LATER``.
 """
 
 import re
-from collections.abc import Mapping
 from typing import Final
 
-from replikv.peer.membership.attributes import VERSION
+from replikv.peer.membership.description import Description
 
 __all__ = ["OLDEST_RELEASE", "is_supported", "release_refusal"]
 
@@ -28,9 +27,9 @@ def is_supported(version: str) -> bool:
     return _numbers(version) >= _numbers(OLDEST_RELEASE)
 
 
-def release_refusal(node_id: str, attributes: Mapping[str, str]) -> str | None:
-    """Return why the peer that announces these attributes is too old, or None if it is not."""
-    version = attributes.get(VERSION, "")
+def release_refusal(node_id: str, description: Description) -> str | None:
+    """Return why the peer with this description is too old, or None if it is not."""
+    version = description.release
     if is_supported(version):
         return None
     release = ".".join(map(str, _numbers(version))) or "of an unknown version"

@@ -6,9 +6,8 @@ A peer gets a new runtime each time it rejoins its cluster (``bootstrap/rejoinin
 import contextlib
 import math
 import random
-import re
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 
 import trio
@@ -21,8 +20,8 @@ from replikv.peer.config import PeerConfig
 from replikv.peer.driver import Driver, DriverHooks
 from replikv.peer.membership.addresses import AddressBook
 from replikv.peer.membership.admission import Admission
-from replikv.peer.membership.attributes import EMPTY, REJOINS, kind_of
 from replikv.peer.membership.changes import MembershipChanges
+from replikv.peer.membership.description import Description, LastCommit
 from replikv.peer.monitoring.doctor import RECENT_S
 from replikv.peer.monitoring.full_disks import report_full_disk
 from replikv.peer.monitoring.restore_progress import RestoreProgress
@@ -61,7 +60,7 @@ class Runtime:
         config: PeerConfig,
         replica: Replica,
         *,
-        attributes: Mapping[str, str],
+        description: Description,
         pending_requests: PendingRequests,
         system: System,
         listeners: list[Callable[[], None]],
@@ -86,9 +85,8 @@ class Runtime:
         """Whether all of the runtime's tasks are running."""
         self.ended = trio.Event()
         """Set when the runtime stops."""
-        self.last_commit = "yes"
-        """The index and term of the last committed entry, or a placeholder, as announced in the ``REJOINS`` attribute.
-        It is announced because a removed peer may be the only one to know that its removal was committed."""
+        self.last_commit: LastCommit | None = None
+        """The last committed entry once the runtime has stopped, unless its data is outdated."""
         self.restoring: RestoreProgress | None = None
         """The progress of restoring the replica from disk, or None when no restore is running."""
         self.refusals: dict[str, str] = {}
@@ -104,7 +102,7 @@ class Runtime:
         image = storage.image
         snapshot, waits_for_all = image.snapshot(), config.may_replace and not config.expect
         self.admission = Admission(
-            self.identity, snapshot.membership, snapshot.index, attributes, waits_for_all=waits_for_all
+            self.identity, snapshot.membership, snapshot.index, description, waits_for_all=waits_for_all
         )
         for entry in image.entries(image.first_index(), image.last_index() + 1):
             if entry.kind == EntryKind.MEMBERSHIP:
@@ -214,7 +212,7 @@ class Runtime:
                 self.running = False
                 if not driver.outdated:
                     log = driver.node.raft.log
-                    self.last_commit = f"{log.committed} {log.term(log.committed)}"
+                    self.last_commit = LastCommit(log.committed, log.term(log.committed))
                 self.ended.set()
                 self._nursery = None
                 driver.end()
@@ -260,7 +258,7 @@ class Runtime:
         if reason is None or member is None:
             return
         # An empty peer derives a cluster id from its arguments, which is not the id of a recovered or restored cluster.
-        if code_of(reason) is Refused.CLUSTER and EMPTY in hello.attributes and member.incarnation:
+        if code_of(reason) is Refused.CLUSTER and Description.of_hello(hello).is_empty and member.incarnation:
             reason = f"{Refused.INCARNATION}: {node_id!r} had data, but has restarted without it"
         self._declined[node_id] = trio.current_time(), reason
 
@@ -297,9 +295,9 @@ class Runtime:
             if self.bootstrap.record_hello(hello) and self.driver.bootstrapping:
                 self.address_book.redial(hello.node_id)
             self.try_bootstrap()
-        commit = re.fullmatch(r"([0-9]{1,19}) ([0-9]{1,19})", hello.attributes.get(REJOINS, ""))
+        commit = Description.of_hello(hello).last_commit
         if commit and self.running and not self.driver.outdated and self.admission.recognizes(hello):
-            self.driver.node.report_commit(int(commit[1]), int(commit[2]))
+            self.driver.node.report_commit(commit.log_index, commit.term)
 
     def try_bootstrap(self) -> None:
         """Bootstrap the new cluster if its conditions are met."""
@@ -459,7 +457,7 @@ def core_config(node_id: str, settings: Settings, applied: int) -> Config:
         message_bytes_max=settings.message_bytes_max,
         uncommitted_bytes_max=settings.uncommitted_bytes_max,
         piggyback_commit=True,
-        lazy_learner=lambda record: kind_of(record.attributes).is_volatile,
+        lazy_learner=lambda record: Description.of(record).is_volatile,
         inflight_messages_max=settings.inflight_messages_max,
         inflight_bytes_max=settings.inflight_bytes_max,
         entry_bytes_max=entry_bytes_max(settings),

@@ -5,20 +5,16 @@ be partitioned and still committing, so the proof rests on *stop notices*: a vot
 part in consensus, and then tells the others where its log ends. If this peer and the voters whose logs end no later
 than its own intersect every quorum, its log has every committed entry (paper 5.4.1), and nothing more can be committed
 until one of them restarts. A restarted peer withdraws the mark (``snapshots/continuous.py``).
-
-The notice is a value of the ``CATCHING_UP`` attribute, because a leader would record an attribute that it does not
-know in the membership.
 """
 
 import math
-import re
 from collections.abc import Awaitable, Callable
 
 import trio
 
 from replikv.errors import ReplikvError
 from replikv.machine.envelope import CommandKind, unpack_commands
-from replikv.peer.membership.attributes import CATCHING_UP
+from replikv.peer.membership.description import LogEnd
 from replikv.peer.runtime import Runtime
 from replikv.peer.snapshots.continuous import ContinuousBackup
 from replikv.process.logs import get_logger
@@ -43,8 +39,8 @@ class Departure:
         self._leaders = {leader, runtime.driver.node.raft.leader}
         self._last_copy = last_copy
         self._taken_over = taken_over
-        self.stop_notice = ""
-        """The stop notice for this peer's hellos, or an empty string while it takes part in consensus."""
+        self.stop_notice: LogEnd | None = None
+        """The stop notice for this peer's hellos, or None while it takes part in consensus."""
         self.holds_last_copy = last_copy and runtime.replica.keyspace.revision > 0
         """Whether the data now exists only in this peer's ephemeral storage."""
 
@@ -54,7 +50,7 @@ class Departure:
         if self._backup is None or not runtime.running or not raft.membership.is_voter(raft.id):
             return
         runtime.driver.withdrawn = True
-        self.stop_notice = f"stopping {raft.log.last_term()} {raft.log.last_index()}"
+        self.stop_notice = LogEnd(raft.log.last_term(), raft.log.last_index())
         with trio.move_on_at(min(deadline, trio.current_time() + runtime.settings.election_timeout_s / 4)):
             async with trio.open_nursery() as nursery:
                 for node_id in filter(runtime.address_book.connected, sorted(raft.membership.voters - {raft.id})):
@@ -113,9 +109,8 @@ class Departure:
 
     def _has_stopped_behind(self, node_id: str) -> bool:
         """Return whether the voter has sent a stop notice, and its log ends no later than this peer's."""
-        log, attributes = self._runtime.driver.node.raft.log, self._runtime.admission.attributes_of(node_id)
-        match = re.fullmatch(r"stopping ([0-9]{1,19}) ([0-9]{1,19})", attributes.get(CATCHING_UP, ""))
-        return match is not None and (int(match[1]), int(match[2])) <= (log.last_term(), log.last_index())
+        log, end = self._runtime.driver.node.raft.log, self._runtime.admission.description_of(node_id).stopped_at
+        return end is not None and end <= LogEnd(log.last_term(), log.last_index())
 
     def warn(self) -> None:
         """Log that the data may be lost. A process cannot tell whether its pod is being deleted."""

@@ -8,9 +8,9 @@ Sources: thesis, chapter 4; joint consensus as in section 4.3.
 import dataclasses
 import enum
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 from replikv.errors import InternalError
 
@@ -29,6 +29,14 @@ class MemberRecord:
     """The index of the log entry that recorded the incarnation. A higher index means a newer incarnation."""
     attributes: Mapping[str, str] = dataclasses.field(default_factory=dict)
     """Additional self-reported metadata, such as the member's zone and software version."""
+    # The cached result of parsed(), which a leader needs for every member at every tick.
+    _parsed: object = dataclasses.field(default=None, init=False, repr=False, compare=False)
+
+    def parsed[T](self, parse: Callable[[Mapping[str, str]], T]) -> T:
+        """Return ``parse(attributes)``. The result is cached, so every caller must pass the same function."""
+        if self._parsed is None:
+            object.__setattr__(self, "_parsed", parse(self.attributes))
+        return cast("T", self._parsed)
 
 
 @dataclass(frozen=True, slots=True)

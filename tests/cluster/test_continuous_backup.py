@@ -18,7 +18,7 @@ from replikv.machine.envelope import unpack_commands
 from replikv.machine.leases import NUMBERS
 from replikv.machine.replica import Replica
 from replikv.offline.restore import read_backup
-from replikv.peer.membership.attributes import STRANDED
+from replikv.peer.membership.description import Description
 from replikv.peer.snapshots.backup import back_up
 from replikv.storage.generations import Generation, generations_in
 
@@ -199,7 +199,7 @@ async def test_a_member_that_is_restoring_does_not_trigger_a_quorum_recovery(aut
         pods.start("abc")
         await trio.sleep(14)
         supervisor = pods["a"]._runner.created_peer.supervisor
-        assert STRANDED in supervisor.connections.hello().attributes
+        assert Description.of_hello(supervisor.connections.hello()).stranded is not None
         hellos, waiting = [], supervisor.runtime
 
         class Sampler(trio.abc.Instrument):
@@ -211,7 +211,7 @@ async def test_a_member_that_is_restoring_does_not_trigger_a_quorum_recovery(aut
         repair_location(location)
         await pods.check()
         trio.lowlevel.remove_instrument(sampler)
-        assert {False} == {STRANDED in hello.attributes for hello in hellos}
+        assert {None} == {Description.of_hello(hello).stranded for hello in hellos}
 
 
 @pytest.mark.parametrize("fault", ["damaged", "no parent"])

@@ -15,7 +15,7 @@ from replikv.peer.bootstrap.rejoining import Decision, Rejoin, Situation
 from replikv.peer.bootstrap.static import StaticBootstrap
 from replikv.peer.config import PeerConfig
 from replikv.peer.membership.admission import name_mismatch_reason
-from replikv.peer.membership.attributes import NAME, PARTNER
+from replikv.peer.membership.description import Description
 from replikv.peer.membership.voters import removal_after_s
 from replikv.peer.monitoring.doctor import stale_list_finding
 from replikv.process.logs import get_logger
@@ -174,7 +174,7 @@ class Decisions:
     def on_disk_rollback(self, message: Message, evidence: str) -> None:
         """Handle a message proving that this peer has lost entries. Called during a driver iteration."""
         runtime = self._runtime
-        one_of_two = runtime.admission.attributes_of(message.sender).get(PARTNER) == runtime.identity.incarnation
+        one_of_two = runtime.admission.description_of(message.sender).partner == runtime.identity.incarnation
         self._log.warning("disk went back in time", reason=evidence)
         self._decide(rejoining.decide_on_rollback(evidence, one_of_two=one_of_two))
         # A peer that stays moves to a later term, in which no leader relies on its earlier acknowledgements. One that
@@ -231,7 +231,7 @@ class Decisions:
             runtime.address_book.dial_discovered(hello)
         elif self._is_running_cluster(hello):
             self._decide(rejoining.decide_on_existing_cluster(self._situation(), f"{hello.node_id} at {address}"))
-        elif runtime.driver.bootstrapping and (theirs := hello.attributes.get(NAME, "")) != name:
+        elif runtime.driver.bootstrapping and (theirs := Description.of_hello(hello).cluster_name or "") != name:
             self._log.warning(
                 "another cluster answers", reason=f"{address}: {name_mismatch_reason(self._node_id, name, theirs)}"
             )

@@ -17,7 +17,7 @@ it is treated the same way:
 
 This is impossible in a cluster with two voters, because there is no majority without the peer. It is also unnecessary:
 the other voter was part of every majority, so it has all committed entries, and its vote alone prevents two leaders in
-one term. The other voter confirms in its hello that there are exactly two voters (``PARTNER``), because the membership
+one term. The other voter confirms in its hello that there are exactly two voters (``partner``), because the membership
 on the rolled-back disk cannot be trusted.
 
 ``docs/disks.md`` describes the rollbacks that cannot be detected.

@@ -1,7 +1,8 @@
 """Enrolls a peer that has no usable identity, either by joining a cluster or by bootstrapping with ``expect=``."""
 
 import copy
-from collections.abc import Mapping, Sequence
+import dataclasses
+from collections.abc import Sequence
 from random import Random
 from typing import NamedTuple
 
@@ -13,7 +14,7 @@ from replikv.peer.bootstrap.expect import ExpectBootstrap
 from replikv.peer.bootstrap.joining import Joiner
 from replikv.peer.bootstrap.rejoining import Rejoin
 from replikv.peer.config import Joining, PeerConfig
-from replikv.peer.membership.attributes import LEARNER, REPLACES, SUCCEEDS
+from replikv.peer.membership.description import Description
 from replikv.peer.membership.initial_members import initial_cluster_id
 from replikv.peer.persister import FULL_RETRY_S
 from replikv.peer.runtime import Runtime
@@ -46,14 +47,14 @@ class Enrollment:
         self,
         config: PeerConfig,
         transport: Transport,
-        attributes: Mapping[str, str],
+        description: Description,
         random: Random,
         loader: ReferenceLoader | None,
     ) -> None:
         self._loader = loader
         self._config = config
         self._transport = transport
-        self._attributes = attributes
+        self._description = description
         self._random = random
         self._log = get_logger("joining")
         self.step: Joiner | ExpectBootstrap | _FullDisk | None = None
@@ -115,22 +116,20 @@ class Enrollment:
     def _joiner(self, joining: Joining, rejoin: Rejoin | None = None, previous: Runtime | None = None) -> Joiner:
         """Create a Joiner. To rejoin the same cluster as before, pass the peer's old runtime as ``previous``."""
         outdated = rejoin is not None and rejoin.outdated
-        attributes = dict(self._attributes)
-        if joining.learner:
-            attributes[LEARNER] = "always"
-        if self._config.may_replace or outdated:
-            attributes[REPLACES] = "yes"
-        elif previous is not None and previous.unused:  # the membership may record it, if a crash interrupted a rejoin
-            attributes[SUCCEEDS] = previous.identity.incarnation
-        if previous is not None and outdated and _can_be_judged(previous):
-            attributes[SUCCEEDS] = previous.identity.incarnation
+        may_replace, succeeds = self._config.may_replace or outdated, None
+        # The membership may record an unused incarnation, if a crash interrupted a rejoin.
+        if previous is not None and ((previous.unused and not may_replace) or (outdated and _can_be_judged(previous))):
+            succeeds = previous.identity.incarnation
+        description = dataclasses.replace(
+            self._description, is_permanent_learner=joining.learner, may_replace=may_replace, succeeds=succeeds
+        )
         return Joiner(
             self._transport,
             self._config.settings,
             node_id=joining.node_id,
             address=joining.address,
             listen=joining.listen,
-            attributes=attributes,
+            description=description,
             cluster_id="" if previous is None else previous.identity.cluster_id,
             recognizes=previous.admission.recognizes if previous and (previous.admission.origin or outdated) else None,
             previous_incarnation=previous.identity.incarnation
@@ -145,7 +144,11 @@ class Enrollment:
         node_id, address, config = joining.node_id, joining.address, self._config
         incarnation = await call_storage(storage, storage.draw_incarnation)
         hello = Hello(
-            cluster_id="", node_id=node_id, incarnation=incarnation, address=address, attributes=self._attributes
+            cluster_id="",
+            node_id=node_id,
+            incarnation=incarnation,
+            address=address,
+            attributes=self._description.for_hello(),
         )
         self.step = expect_bootstrap = ExpectBootstrap(
             copy.copy(self._transport), config.settings, hello, config.expect, answered

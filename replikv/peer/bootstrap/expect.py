@@ -28,8 +28,8 @@ import trio
 from replikv.errors import ConfigurationError
 from replikv.peer.bootstrap.joining import REPORT_AFTER_S
 from replikv.peer.membership.admission import cluster_id_of
-from replikv.peer.membership.attributes import BACKUP, EMPTY, INITIAL_MEMBERS, NAME, kind_of
-from replikv.peer.membership.initial_members import decode_initial_members, initial_cluster_id, initial_membership
+from replikv.peer.membership.description import Description
+from replikv.peer.membership.initial_members import initial_cluster_id, initial_membership
 from replikv.process.logs import get_logger
 from replikv.raft.membership import Membership
 from replikv.settings import Settings
@@ -39,7 +39,6 @@ from replikv.transport.refusals import Refused
 
 __all__ = ["ExpectBootstrap", "dns_staleness_max_s"]
 
-VIEW: Final = "view"
 INITIAL_MEMBERS_MAX: Final = 5
 """The maximum number of initial members, chosen so that their names and addresses fit into a hello."""
 DNS_STALENESS_TIMEOUTS: Final = 4
@@ -62,6 +61,7 @@ class ExpectBootstrap:
         self._transport = transport
         self._settings = settings
         self._own = own
+        self._description = Description.of_hello(own)
         self._expect = expect
         self._view = ""
         self._is_resolved = False  # whether every name could be resolved in the last round
@@ -152,7 +152,7 @@ class ExpectBootstrap:
             if hello.cluster_id:  # the Joiner checks later whether this is the correct cluster
                 hellos.append(hello)
                 nursery.cancel_scope.cancel()
-            elif hello.attributes.get(NAME, "") == name:
+            elif (Description.of_hello(hello).cluster_name or "") == name:
                 hellos.append(hello)
 
         async with trio.open_nursery() as nursery:
@@ -164,7 +164,7 @@ class ExpectBootstrap:
 
     def _membership_naming_us(self, members: Sequence[Hello]) -> Membership | None:
         for hello in members:
-            first = decode_initial_members(hello.attributes.get(INITIAL_MEMBERS, ""))
+            first = initial_membership(Description.of_hello(hello).initial_members)
             record = first.members.get(self._own.node_id)
             if record and record.incarnation == self._own.incarnation and initial_cluster_id(first) == hello.cluster_id:
                 return first
@@ -177,7 +177,7 @@ class ExpectBootstrap:
         found = sorted([own, *others.values()], key=lambda hello: hello.node_id)
         if not silent:
             self._view = cluster_id_of([own.incarnation, *others], str(self._expect))
-        differing = sorted(hello.node_id for hello in others.values() if hello.attributes.get(VIEW) != self._view)
+        differing = sorted(hello.node_id for hello in others.values() if Description.of_hello(hello).view != self._view)
         count = f"{len(found)} of the {self._expect} expected processes are present"
         if silent:
             self._obstacle = f"{count}; all addresses of join= must answer, but {min(silent)}{self._way_out()}"
@@ -206,10 +206,10 @@ class ExpectBootstrap:
         advice is withheld while the silent pods may just be starting, or be left over in a stale DNS response.
         """
         is_stuck = trio.current_time() >= self._since + dns_staleness_max_s(self._settings)
-        if not (is_stuck and self._is_resolved and kind_of(self._own.attributes).is_ephemeral):
+        if not (is_stuck and self._is_resolved and self._description.is_ephemeral):
             return ""
         outcome = "from the latest backup"
-        if BACKUP not in self._own.attributes:
+        if not self._description.has_backup:
             outcome = "empty, because it has no backup; those pods hold the only copy, so copy a data directory first"
         return (
             "; if any old pod is still running, or its node is unreachable, keep it and repair the network, because it"
@@ -222,7 +222,8 @@ class ExpectBootstrap:
 
     def hello(self) -> Hello:
         """Implement :meth:`Receiver.hello`. The hello has no cluster id."""
-        return dataclasses.replace(self._own, attributes={**self._own.attributes, EMPTY: "yes", VIEW: self._view})
+        description = dataclasses.replace(self._description, is_empty=True, view=self._view)
+        return dataclasses.replace(self._own, attributes=description.for_hello())
 
     def admit(self, hello: Hello) -> str:  # noqa: ARG002
         """Implement :meth:`Receiver.admit`."""

@@ -26,17 +26,7 @@ from replikv.errors import (
 )
 from replikv.machine.replica import Replica
 from replikv.peer.membership.admission import may_be_member, name_mismatch_reason, replaced_reason
-from replikv.peer.membership.attributes import (
-    EMPTY,
-    LEARNER,
-    NAME,
-    ORIGIN,
-    PREVIOUS_INCARNATION,
-    REJOINS,
-    REPLACES,
-    REPLAYS,
-    WORKER_OF,
-)
+from replikv.peer.membership.description import Description
 from replikv.peer.membership.messages import (
     Accepted,
     Answer,
@@ -93,7 +83,7 @@ class Joiner:
         node_id: str,
         address: str,
         listen: str,
-        attributes: Mapping[str, str],
+        description: Description,
         cluster_id: str = "",
         recognizes: Callable[[Hello], bool] | None = None,
         previous_incarnation: str = "",
@@ -123,7 +113,7 @@ class Joiner:
         self._node_id = node_id
         self._address = address
         self._listen = listen
-        self._attributes = attributes
+        self._description = description
         self._cluster_id = cluster_id
         self._since = trio.current_time()
         self._pause_s = settings.reconnect_delay_s
@@ -184,7 +174,7 @@ class Joiner:
             node_id=self._node_id,
             incarnation=incarnation,
             address=self._address,
-            attributes=self._attributes,
+            attributes=self._description.for_hello(),
         )
         if self._loader is not None and not self._cluster_id:
             await self._loader.host.wait_listening(self._transport, hello, self._settings)
@@ -221,9 +211,11 @@ class Joiner:
         self._answers = {address: denied for address, denied in self._answers.items() if address in found}
         self._check_credentials(list(found.values()))
         self._found_peer_with_data = any(
-            not isinstance(one, Exception) and not (one and EMPTY in one.attributes) for one in found.values()
+            not isinstance(one, Exception) and not (one and Description.of_hello(one).is_empty)
+            for one in found.values()
         )
-        hint = "" if self._cluster_id or self._attributes.keys() & {LEARNER, REPLACES} else _HINT
+        own = self._description
+        hint = "" if self._cluster_id or own.is_permanent_learner or own.may_replace else _HINT
         chosen, foreign = {}, []
         for address, answer in found.items():
             if isinstance(answer, Exception):
@@ -234,7 +226,7 @@ class Joiner:
             elif (denied := _unsupported(answer)) is not None:
                 self._record_denial(address, denied)
             else:
-                chosen[address] = "" if answer is None else answer.attributes.get(ORIGIN, "")
+                chosen[address] = "" if answer is None else Description.of_hello(answer).origin or ""
         if foreign and not chosen and self._recognizes is None and (len(foreign) == len(found) or self.is_slow):
             raise WrongClusterError(foreign[0])
         if self._recognizes is not None:
@@ -274,12 +266,12 @@ class Joiner:
         if theirs is None:
             return None  # the transport does not expose the hello, so leave the check to the members
         if self._recognizes is not None:
-            checks = theirs.cluster_id == self._cluster_id and theirs.attributes.get(ORIGIN)
+            checks = theirs.cluster_id == self._cluster_id and Description.of_hello(theirs).origin
             known = self._recognizes(theirs) or bool(self._previous_incarnation and checks)
         elif self._cluster_id:
             known = theirs.cluster_id == self._cluster_id
         else:
-            name, other = self._settings.cluster_name, theirs.attributes.get(NAME)
+            name, other = self._settings.cluster_name, Description.of_hello(theirs).cluster_name
             return name_mismatch_reason(self._node_id, name, other) if name and other and name != other else None
         if known:
             return None
@@ -311,7 +303,7 @@ class Joiner:
                 answers[address] = exc
                 return
             theirs = answers[address] = channel.hello
-            if theirs is not None and theirs.node_id == self._node_id and REJOINS in theirs.attributes:
+            if theirs is not None and theirs.node_id == self._node_id and Description.of_hello(theirs).is_rejoining:
                 answers[address] = OSError(f"{address} leads to this peer itself")
             elif theirs is not None and not theirs.cluster_id:
                 answers[address] = OSError(f"{address} is waiting for more processes to bootstrap a cluster")
@@ -353,9 +345,10 @@ class Joiner:
         """Send one join request. Return the denial, or None if this peer became a member."""
         incarnation, loader = hello.incarnation, self._loader
         position = 0 if loader is None else loader.replica.position
+        offer = self._description
         if loader is not None and loader.is_usable:
-            offers = {WORKER_OF: loader.host.node_id} | ({REPLAYS: "yes"} if loader.can_replay else {})
-            hello = dataclasses.replace(hello, attributes={**hello.attributes, **offers})
+            offer = dataclasses.replace(offer, worker_of=loader.host.node_id, replays=loader.can_replay)
+            hello = dataclasses.replace(hello, attributes=offer.for_hello())
         try:
             channel = await self._transport.call(address, hello, self._settings)
         except (OSError, ConfigurationError) as exc:
@@ -365,12 +358,12 @@ class Joiner:
                 return Denied(Denial.ELSEWHERE, reason)
             if (denied := _unsupported(channel.hello)) is not None:
                 return denied
-            attributes = dict(self._attributes)
+            asked = self._description
             if self._previous_incarnation and not (
                 self._recognizes and channel.hello and self._recognizes(channel.hello)
             ):
-                attributes[PREVIOUS_INCARNATION] = self._previous_incarnation
-            request = JoinRequest(self._node_id, incarnation, self._address, self._cluster_id, attributes)
+                asked = dataclasses.replace(asked, previous_incarnation=self._previous_incarnation)
+            request = JoinRequest(self._node_id, incarnation, self._address, self._cluster_id, asked.encode())
             await channel.send(encode_request(request))
             with trio.fail_after(self._settings.request_timeout_s + self._settings.connect_timeout_s):
                 answer = decode_answer(await channel.receive())
@@ -388,7 +381,7 @@ class Joiner:
                 await call_storage(storage, storage.clear)
                 raise TransferError("this peer was removed or replaced before its snapshot was taken")
             if loader is not None:
-                self.loaded = await _resolve(loader, storage, snapshot.index, position, REPLAYS in hello.attributes)
+                self.loaded = await _resolve(loader, storage, snapshot.index, position, offer.replays)
             identity = Identity(answer.cluster_id, self._node_id, incarnation, self._address, self._listen)
             await call_storage(storage, storage.initialize, identity, snapshot)
         except (
@@ -402,8 +395,8 @@ class Joiner:
         finally:
             self._is_accepted = False
             await channel.aclose()
-        names = {record.attributes.get(NAME) for record in snapshot.membership.members.values()}
-        names.add(None if channel.hello is None else channel.hello.attributes.get(NAME))
+        names = {Description.of(record).cluster_name for record in snapshot.membership.members.values()}
+        names.add(None if channel.hello is None else Description.of_hello(channel.hello).cluster_name)
         if not self._settings.cluster_name and (name := max(filter(None, names), default="")):
             reason = f"set Settings.cluster_name to {name!r}, so that this peer cannot join another cluster by mistake"
             self._log.warning("joined without a cluster name", reason=reason)
@@ -440,7 +433,7 @@ def _unsupported(theirs: Hello | None) -> Denied | None:
 
     This peer waits instead of failing, so that a reloaded worker can take over from the old one.
     """
-    reason = None if theirs is None else release_refusal(theirs.node_id, theirs.attributes)
+    reason = None if theirs is None else release_refusal(theirs.node_id, Description.of_hello(theirs))
     return None if reason is None else Denied(Denial.LATER, reason)
 
 

@@ -37,7 +37,7 @@ import trio
 from replikv.errors import StorageError
 from replikv.peer.bootstrap.discovery import call_all
 from replikv.peer.bootstrap.expect import dns_staleness_max_s
-from replikv.peer.membership.attributes import HOLDS_LEASE, REJOINS, STRANDED, is_permanent_learner, kind_of
+from replikv.peer.membership.description import Description, LogState
 from replikv.peer.runtime import Runtime
 from replikv.process.logs import get_logger
 from replikv.process.threads import run_in_thread
@@ -68,9 +68,14 @@ class StrandedMember(NamedTuple):
     hello: Hello
 
     @property
+    def description(self) -> Description:
+        """What the member's hello says about it."""
+        return Description.of_hello(self.hello)
+
+    @property
     def rejoins(self) -> bool:
         """Whether the member has stopped taking part in consensus and is waiting to be added again."""
-        return REJOINS in self.hello.attributes
+        return self.description.is_rejoining
 
 
 def membership_at(runtime: Runtime, index: int) -> Membership:
@@ -120,19 +125,16 @@ class QuorumRecovery:
         self._counted_s, self._counted_at = min(self._counted_s + watched_s, contact.leaderless_across_restarts_s), now
         return self._counted_s
 
-    def report(self) -> str:
-        """Return the log state to announce in the ``STRANDED`` hello attribute.
-
-        The result is empty until this peer has been without a leader for long enough to take part in recovery.
-        """
+    def report(self) -> LogState | None:
+        """Return the log's state once this peer has been without a leader long enough to take part in recovery."""
         if not (self._ephemeral or (self._runtime().unused and self._runtime().awaits_restore)):
-            return ""
+            return None
         driver = self._runtime().driver
         if self._leaderless_s() < dns_staleness_max_s(self._settings) or driver.leader_contact.has_leader:
-            return ""
+            return None
         raft = driver.node.raft
         last_index, last_term = raft.log.last_entry_id()
-        return f"{last_term} {last_index} {raft.log.committed} {raft.term}"
+        return LogState(last_term, last_index, raft.log.committed, raft.term)
 
     async def wait(self) -> list[StrandedMember]:
         """Wait until this peer should recover the cluster, then return the survivors, most up to date first."""
@@ -151,7 +153,7 @@ class QuorumRecovery:
         """Probe the listed addresses once. Return the survivors if all rules hold, or else an empty list."""
         runtime, own = self._runtime(), self._hello()
         lost_at, self._lost_at = self._lost_at, None
-        if STRANDED not in own.attributes:
+        if _survivor(own) is None:
             self.obstacle = ""
             return []
         hellos, silent = await call_all(self._transport, self._settings, self._addresses, self._hello)
@@ -159,18 +161,20 @@ class QuorumRecovery:
         if not silent and not (listed and len(self._addresses) == 1):
             answered = {own.address, *(hello.address for hello in hellos)}
             records = membership_at(runtime, runtime.driver.node.raft.log.last_index()).members.values()
-            others = {record.address for record in records if not is_permanent_learner(record.attributes)} - answered
+            others = {
+                record.address for record in records if not Description.of(record).is_permanent_learner
+            } - answered
             more, silent = await call_all(self._transport, self._settings, others, self._hello)
             hellos += more
         own = self._hello()
-        if self._runtime() is not runtime or STRANDED not in own.attributes:
+        if self._runtime() is not runtime or _survivor(own) is None:
             return []
         members = {hello.incarnation: hello for hello in (*hellos, own) if hello.cluster_id}.values()
         survivors = sorted(filter(None, map(_survivor, members)), key=lambda each: each[:3], reverse=True)
         absent = runtime.admission.membership.voters - {hello.node_id for hello in (*hellos, own)}
         if silent:
             self.obstacle = f"every address must answer, but {min(silent)}"
-        elif absent and any(kind_of(survivor.hello.attributes).is_durable for survivor in survivors):
+        elif absent and any(survivor.description.kind.is_durable for survivor in survivors):
             self.obstacle = f"{min(absent)} may come back with data: start it, even if it has lost its disk"
         else:
             self.obstacle = _member_obstacle(runtime, members) or _quorum_obstacle(runtime, survivors)
@@ -190,7 +194,7 @@ class QuorumRecovery:
         workers = [record.address for name, record in members.items() if name.rpartition(".")[0] in hosts]
         with trio.move_on_after(self._settings.election_timeout_s):
             hellos, _ = await call_all(self._transport, self._settings, workers, self._hello)
-            holders = [hello.node_id for hello in hellos if hello.attributes.get(STRANDED) == HOLDS_LEASE]
+            holders = [hello.node_id for hello in hellos if Description.of_hello(hello).holds_lease]
             return f"{min(holders)} still relies on a lease; wait for it to expire" if holders else ""
         return "a worker does not answer, and may still rely on a lease; wait for it to expire"
 
@@ -236,11 +240,9 @@ class QuorumRecovery:
 
 
 def _survivor(hello: Hello) -> StrandedMember | None:
-    match = re.fullmatch(r" ".join(["([0-9]{1,19})"] * 4), hello.attributes.get(STRANDED, ""))
-    if match is None:
+    if (log := Description.of_hello(hello).stranded) is None:
         return None
-    last_term, last_index, commit, term = map(int, match.groups())
-    return StrandedMember(last_term, last_index, hello.node_id, commit, term, hello)
+    return StrandedMember(log.last_term, log.last_index, hello.node_id, log.commit, log.term, hello)
 
 
 def _member_obstacle(runtime: Runtime, members: Collection[Hello]) -> str:
@@ -267,7 +269,7 @@ def _quorum_obstacle(runtime: Runtime, survivors: Sequence[StrandedMember]) -> s
     for node_id, record in membership_at(runtime, newest.last_index).members.items():
         # Unlike in Admission.known_durable_members, a member with only granted attributes counts as durable. When in
         # doubt, recovery must not run, whereas lease holders must expect that it will.
-        if record.attributes and kind_of(record.attributes).is_durable:
+        if not (recorded := Description.of(record)).is_blank and recorded.kind.is_durable:
             return f"{node_id} is durable, so its data may come back: start it, or recover manually"
     if newest.rejoins and all(other.last_index < runtime.admission.recovery.log_index for other in survivors[1:]):
         return ""  # a crash interrupted this peer's recovery, and it cannot pass on the new log while it is rejoining

@@ -31,7 +31,7 @@ request tells them apart, and it then fails with RemovedError (``joining.py``).
 from dataclasses import dataclass
 
 from replikv.errors import RemovedError, ReplikvError, UpgradeRequiredError, WrongClusterError
-from replikv.peer.membership.attributes import EMPTY, NAME
+from replikv.peer.membership.description import Description
 from replikv.transport.base import Hello
 from replikv.transport.refusals import FOR_SILENCE, FORGOTTEN, Refused, code_of, has_phrase
 
@@ -203,5 +203,5 @@ def should_dial_back(situation: Situation, *, recognized: bool) -> bool:
 
 def is_running_cluster(hello: Hello, own_id: str, cluster_name: str) -> bool:
     """Return whether the hello comes from another peer that has data and the configured cluster name."""
-    same_name = hello.attributes.get(NAME, "") == cluster_name
-    return same_name and hello.node_id != own_id and EMPTY not in hello.attributes
+    said = Description.of_hello(hello)
+    return (said.cluster_name or "") == cluster_name and hello.node_id != own_id and not said.is_empty

@@ -29,9 +29,8 @@ from replikv.machine.opaque import OpaqueMachine
 from replikv.machine.replica import NUMBERS_LEFT_OUT, Replica
 from replikv.peer.bootstrap.expect import dns_staleness_max_s
 from replikv.peer.bootstrap.quorum_recovery import QuorumRecovery, StrandedMember, membership_at
-from replikv.peer.membership.attributes import LEARNER, ORIGIN, RECOVERED, is_permanent_learner, recorded_attributes
-from replikv.peer.membership.restoring import restoring_attributes
-from replikv.peer.monitoring.restores import RestoreMark
+from replikv.peer.membership.description import Description, RecoveryMark, RestoreMark
+from replikv.peer.membership.restoring import restoring_voters
 from replikv.peer.runtime import Runtime
 from replikv.peer.snapshots.continuous import ContinuousBackup, RestoredBackup
 from replikv.peer.snapshots.slices import chunks_in_slices
@@ -130,8 +129,8 @@ class Seeder:
         first, own, now = runtime.admission.membership, runtime.identity.node_id, time.time()
         age_s = max(0, int(now - restored.created.timestamp()))
         mark = RestoreMark(int(now), age_s, restored.is_final, restored.is_shared)
-        attributes = recorded_attributes(runtime.admission.hello().attributes)
-        attributes |= {ORIGIN: origin, RECOVERED: mark.encode()} | restoring_attributes(first, runtime.settings)
+        granted = Description(origin=origin, restore=mark, restoring_voters=restoring_voters(first, runtime.settings))
+        attributes = (runtime.admission.describe().recordable | granted).encode()
         record = dataclasses.replace(first.members[own], address=runtime.identity.address, attributes=attributes)
         await _write(runtime, restored.state, 1, 1, {own}, {**first.members, own: record})
 
@@ -145,7 +144,7 @@ class Seeder:
             runtime = self._runtime()
             # Peers with different origins (unique cluster ids) refuse each other, and this peer may not have applied
             # the entry that records the origin yet.
-            known = (survivor.hello.attributes.get(ORIGIN, "") for survivor in survivors)
+            known = (survivor.description.origin or "" for survivor in survivors)
             origin = runtime.admission.origin or max(known) or self._new_id()
             if self._backup is None or survivors[0].last_index:
                 return partial(self._recover, runtime, survivors, origin, None)
@@ -162,22 +161,25 @@ class Seeder:
     ) -> None:
         index = survivors[0].last_index + NUMBERS_LEFT_OUT
         before = membership_at(runtime, index)
-        restoring = {} if state is None else restoring_attributes(before, runtime.settings)
+        restoring = None if state is None else restoring_voters(before, runtime.settings)
         if state is None:
             state = await self._newest_state(runtime)
             await _revoke_leases(state)
             await _skip(state, NUMBERS_LEFT_OUT)
         # Workers remain members so that they keep running. Workers in lost pods are later removed as unreachable.
-        records = {name: record for name, record in before.members.items() if is_permanent_learner(record.attributes)}
+        records = {
+            name: record for name, record in before.members.items() if Description.of(record).is_permanent_learner
+        }
         voters: list[str] = []
         for survivor in survivors:
             hello, is_own = survivor.hello, survivor is survivors[0]
             record = before.members.get(hello.node_id, MemberRecord(""))
             if is_own or (record.incarnation == hello.incarnation and not survivor.rejoins):
-                attributes = recorded_attributes(hello.attributes)
-                attributes |= {ORIGIN: origin, RECOVERED: f"{index} {int(time.time())}"} | (restoring if is_own else {})
+                mark = RecoveryMark(index, int(time.time()))
+                granted = Description(origin=origin, recovery=mark, restoring_voters=restoring if is_own else None)
+                attributes = (survivor.description.recordable | granted).encode()
                 records[hello.node_id] = dataclasses.replace(record, address=hello.address, attributes=attributes)
-                if is_own or (survivor.last_index and LEARNER not in attributes):
+                if is_own or (survivor.last_index and survivor.description.may_vote):
                     voters.append(hello.node_id)
         self._log.warning(
             "recovering the quorum",

@@ -30,16 +30,13 @@ from collections.abc import Callable
 
 import trio
 
-from replikv.peer.membership.attributes import BACKUP, CATCHING_UP, EMPTY
+from replikv.peer.membership.description import Description
 from replikv.peer.releases import release_refusal
 from replikv.raft.membership import Membership
 from replikv.raft.messages import Message, RequestVote
 from replikv.transport.base import Hello
 
-__all__ = ["BESIDE_UNSUPPORTED", "StaticBootstrap"]
-
-BESIDE_UNSUPPORTED = "beside-unsupported"
-"""The ``CATCHING_UP`` value of an empty peer that knows of a member with data and an unsupported release."""
+__all__ = ["StaticBootstrap"]
 
 REPORT_AFTER_S = 3.0
 """How long ``doctor()`` waits before reporting missing members. Processes that start together need about this long."""
@@ -84,24 +81,24 @@ class StaticBootstrap:
 
         It has to once it has applied the members' incarnations, because an earlier admission confirms nothing.
         """
-        knew_members = self._with_data.get(hello.node_id, False)
-        if EMPTY not in hello.attributes:
+        knew_members, said = self._with_data.get(hello.node_id, False), Description.of_hello(hello)
+        if not said.is_empty:
             self._with_data[hello.node_id] = hello.bound_index > 0
-            if release_refusal(hello.node_id, hello.attributes):
+            if release_refusal(hello.node_id, said):
                 self.unsupported.add(hello.node_id)
         else:
-            self._record_empty(hello)
+            self._record_empty(hello, said)
         return self.waits_for_all and self._with_data.get(hello.node_id, False) and not knew_members
 
-    def _record_empty(self, hello: Hello) -> None:
+    def _record_empty(self, hello: Hello, said: Description) -> None:
         self.unsupported.discard(hello.node_id)
-        if hello.attributes.get(CATCHING_UP) == BESIDE_UNSUPPORTED:
+        if said.is_beside_unsupported:
             self.empty_members.discard(hello.node_id)
         elif hello.node_id in self._voters:
             self._with_data.pop(hello.node_id, None)
             self.empty_members.add(hello.node_id)
             self.without_backup.discard(hello.node_id)
-            if BACKUP not in hello.attributes:
+            if not said.has_backup:
                 self.without_backup.add(hello.node_id)
             self._check_complete()
 

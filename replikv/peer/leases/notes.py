@@ -6,7 +6,6 @@ from functools import partial
 import trio
 
 from replikv.peer.membership.admission import Admission
-from replikv.peer.membership.attributes import kind_of
 from replikv.process.threads import run_in_thread
 from replikv.storage.lease_notes import LeaseNotes
 
@@ -78,6 +77,6 @@ class NoteKeeper:
         if notes is not None and self._host_id and self._claimed != (origin := admission.origin):
             # The oldest stored lease notes do not record which cluster they belong to. Trust them only on a durable
             # host, which stays in the same cluster across an upgrade.
-            durable = kind_of(admission.attributes_of(self._host_id)).is_durable
+            durable = admission.description_of(self._host_id).kind.is_durable
             await run_in_thread(partial(notes.claim, origin, trust_unnamed=durable), limiter=self._limiter)
             self._claimed = origin

@@ -21,12 +21,11 @@ from replikv.machine.commands import REVOKE, Operation
 from replikv.machine.envelope import HEADER_BYTES, CommandKind, unpack_commands
 from replikv.machine.replica import Replica
 from replikv.peer.membership.admission import Admission
-from replikv.peer.membership.attributes import COPIES
+from replikv.peer.membership.description import Description
 from replikv.raft.core import Raft
 from replikv.raft.membership import Membership
 from replikv.raft.quorum import VoteResult, joint_vote_result
 from replikv.raft.reconfiguration import membership_at
-from replikv.transport.tls import HOST
 
 __all__ = ["COPIES_MIN", "WriteHold"]
 
@@ -41,7 +40,7 @@ class WriteHold:
         self._raft = raft
         self._admission = admission
         self._replica = replica
-        self._is_required = COPIES in admission.hello().attributes
+        self._is_required = admission.own.needs_second_copy
         # The result of ``lone_pod``, and the state that it was computed from.
         self._pod = ""
         self._as_of = (-1, 0, 0)
@@ -66,14 +65,16 @@ class WriteHold:
     def _majority_pod(self, membership: Membership) -> str:
         """Return the pod whose votes are a quorum, if it requires a second copy. A worker's vote is its pod's."""
         pods = {
-            each: membership.members[each].attributes.get(HOST, each)
+            each: Description.of(membership.members[each]).host or each
             for each in membership.voters | membership.outgoing
         }
         pod = max(sorted(pods.values()), key=[pods[each] for each in membership.voters].count, default="")
         votes = {each: pods[each] == pod for each in pods}
         if not pod or joint_vote_result(membership.voters, membership.outgoing, votes) is not VoteResult.WON:
             return ""
-        is_required = self._is_required if pod == self._raft.id else COPIES in self._admission.attributes_of(pod)
+        is_required = (
+            self._is_required if pod == self._raft.id else self._admission.description_of(pod).needs_second_copy
+        )
         return pod if is_required else ""
 
     def exempts(self, kind: int, payload: bytes) -> bool:

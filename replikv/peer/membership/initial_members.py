@@ -1,4 +1,4 @@
-"""The initial members of a cluster bootstrapped with ``expect=``, and their encoding in a hello.
+"""The initial members of a cluster bootstrapped with ``expect=``, which its members list in their hellos.
 
 Their incarnations are recorded in the membership from the start, at index 0, and are hashed to form the cluster id.
 """
@@ -7,9 +7,10 @@ import hashlib
 import json
 from collections.abc import Iterable
 
+from replikv.peer.membership.description import Description, InitialMember
 from replikv.raft.membership import MemberRecord, Membership
 
-__all__ = ["decode_initial_members", "encode_initial_members", "initial_cluster_id", "initial_membership"]
+__all__ = ["initial_cluster_id", "initial_membership", "pending_initial_members"]
 
 
 def initial_membership(initial_members: Iterable[tuple[str, str, str]]) -> Membership:
@@ -24,21 +25,12 @@ def initial_cluster_id(first: Membership) -> str:
     return hashlib.sha256(json.dumps(bound).encode()).hexdigest()[:32]
 
 
-def encode_initial_members(membership: Membership) -> str:
-    """Encode the initial members as a string.
+def pending_initial_members(membership: Membership) -> tuple[InitialMember, ...]:
+    """Return the initial members, or none once the membership has recorded the hello of each of them.
 
-    The string is empty once the membership has recorded the attributes from every initial member's hello.
+    A peer that receives this list must verify it against the cluster id.
     """
     initial_members = {name: one for name, one in membership.members.items() if one.incarnation and not one.bound_index}
-    if all(record.attributes for record in initial_members.values()):
-        return ""
-    return "\n".join(f"{name}\t{record.address}\t{record.incarnation}" for name, record in initial_members.items())
-
-
-def decode_initial_members(text: str) -> Membership:
-    """Decode the output of :func:`encode_initial_members`.
-
-    Invalid lines are skipped, so the caller must verify the result against the cluster id.
-    """
-    lines = (line.split("\t") for line in text.split("\n"))
-    return initial_membership((words[0], words[1], words[2]) for words in lines if len(words) == 3)
+    if not any(Description.of(record).is_blank for record in initial_members.values()):
+        return ()
+    return tuple(InitialMember(name, record.address, record.incarnation) for name, record in initial_members.items())

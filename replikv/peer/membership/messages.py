@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from replikv.peer.membership.description import Description
 from replikv.peer.network.protocol import MalformedFrameError
 from replikv.raft.membership import ChangeKind, MemberChange
 
@@ -72,6 +73,11 @@ class JoinRequest:
     cluster_id: str = ""
     """The cluster to join; empty if the peer does not know the id."""
     attributes: Mapping[str, str] = dataclasses.field(default_factory=dict)
+
+    @property
+    def description(self) -> Description:
+        """What the request says about the joining peer."""
+        return Description.decode(self.attributes)
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from replikv.errors import ConfigurationError
-from replikv.peer.membership.attributes import CATCHING_UP, is_permanent_learner
+from replikv.peer.membership.description import Description
 from replikv.peer.membership.restoring import restorer
 from replikv.peer.membership.zones import is_spare
 from replikv.raft.membership import Membership
@@ -45,7 +45,7 @@ def unready_reason(node_id: str, membership: Membership, missing: Sequence[str],
     if restorer(membership):
         return "the cluster accepts no writes until a majority of its initial members has the restored backup"
     voters = len(membership.voters)
-    promotable = node_id in membership.learners and not is_permanent_learner(membership.members[node_id].attributes)
+    promotable = node_id in membership.learners and not Description.of(membership.members[node_id]).is_permanent_learner
     if promotable and voters < settings.voters_max and not is_spare(membership, node_id):
         return f"{node_id} is a learner, and will become a voter once it has caught up"
     if voters - len(missing) < min(voters, voters // 2 + 2):
@@ -120,7 +120,7 @@ class HostPeer:
                 await channel.aclose()
                 if channel.hello is None:  # this transport does not expose the remote peer's hello
                     self._caught_up = runtime.admission.known_incarnation(self.node_id)
-                elif channel.hello.node_id == self.node_id and CATCHING_UP not in channel.hello.attributes:
+                elif channel.hello.node_id == self.node_id and Description.of_hello(channel.hello).is_up_to_date:
                     self._caught_up = channel.hello.incarnation
             await trio.sleep(pause_s)
             pause_s = min(2 * pause_s, 2 * settings.heartbeat_interval_s)

@@ -2,31 +2,34 @@
 
 One member restores the backup, and starts as the only voter (``bootstrap/seeding.py``, ``offline/restore.py``).
 The others cannot vote from the start, because a majority of them could elect one of themselves and discard the restored
-state. A write at that stage would be on a single disk, so the member accepts no commands while it has the ``RESTORING``
-attribute.
+state. A write at that stage would be on a single disk, so the member accepts no commands while its record has
+``restoring_voters``.
 
-Once a majority of the intended voters has the data, the leader promotes all of them at once, and then drops the
-attribute. The cluster is then in the same state as after any bootstrap, even if some members are slow or down.
+Once a majority of the intended voters has the data, the leader promotes all of them at once, and then clears that
+field. The cluster is then in the same state as after any bootstrap, even if some members are slow or down.
 """
 
-import re
+import dataclasses
 from collections.abc import Collection
 
-from replikv.peer.membership.attributes import RECOVERED, RESTORING, is_permanent_learner
+from replikv.peer.membership.description import Description
 from replikv.raft.membership import ChangeKind, MemberChange, Membership
 from replikv.settings import Settings
 
-__all__ = ["awaited_learners", "is_restoring_file", "plan_restore", "restorer", "restoring_attributes"]
+__all__ = ["awaited_learners", "is_restoring_file", "plan_restore", "restorer", "restoring_voters"]
 
 
-def restoring_attributes(initial: Membership, settings: Settings) -> dict[str, str]:
-    """Return the additional attributes of the member that restores a backup for this initial membership."""
-    return {RESTORING: str(len(initial.voters))} if min(len(initial.voters), settings.voters_max) > 1 else {}
+def restoring_voters(initial: Membership, settings: Settings) -> int | None:
+    """Return ``Description.restoring_voters`` for the member that restores a backup for this initial membership."""
+    return len(initial.voters) if min(len(initial.voters), settings.voters_max) > 1 else None
 
 
 def restorer(membership: Membership) -> str:
     """Return the voter that has restored a backup, or an empty string if the cluster accepts writes."""
-    return min((each for each in membership.voters if RESTORING in membership.members[each].attributes), default="")
+    members = membership.members
+    return min(
+        (each for each in membership.voters if Description.of(members[each]).restoring_voters is not None), default=""
+    )
 
 
 def is_restoring_file(membership: Membership) -> bool:
@@ -34,14 +37,19 @@ def is_restoring_file(membership: Membership) -> bool:
 
     Linearizable reads then wait too, because the other members may be running with an earlier restore of that file.
     """
-    return bool(node_id := restorer(membership)) and RECOVERED not in membership.members[node_id].attributes
+    if not (node_id := restorer(membership)):
+        return False
+    recorded = Description.of(membership.members[node_id])
+    return recorded.restore is None and recorded.recovery is None
 
 
 def awaited_learners(membership: Membership) -> list[str]:
     """Return the members that may still become the first voters besides the :func:`restorer`."""
     if len(membership.voters) > 1 or not restorer(membership):
         return []
-    return sorted(each for each in membership.learners if not is_permanent_learner(membership.members[each].attributes))
+    return sorted(
+        each for each in membership.learners if not Description.of(membership.members[each]).is_permanent_learner
+    )
 
 
 def plan_restore(
@@ -58,11 +66,11 @@ def plan_restore(
     whose votes would exceed ``voters_max`` or crowd a zone.
     """
     node_id, awaited = restorer(membership), awaited_learners(membership)
-    attributes = dict(membership.members[node_id].attributes)
-    count = attributes.pop(RESTORING)
-    initial = min(int(count) if re.fullmatch(r"[0-9]{1,9}", count) else 1, 1 + len(awaited))
+    recorded = Description.of(membership.members[node_id])
+    initial = min(recorded.restoring_voters or 0, 1 + len(awaited))
     wanted = min(initial, voters_max)
     if wanted <= 1:
+        attributes = dataclasses.replace(recorded, restoring_voters=None).encode()
         return (MemberChange(ChangeKind.UPDATE, node_id, attributes=attributes),)
     if 1 + len(promotions) >= wanted:
         return promotions

@@ -8,7 +8,7 @@ import collections
 from collections.abc import Collection, Iterable
 from typing import Final
 
-from replikv.peer.membership.attributes import LEARNER, ZONE
+from replikv.peer.membership.description import Description
 from replikv.raft.membership import Membership
 
 __all__ = ["CROWDED_S", "Zone", "crowded_zone_finding", "is_spare", "is_spread", "zone_key"]
@@ -47,7 +47,7 @@ def crowded_zone_finding(membership: Membership, voters_max: int) -> str:
     votes = _zones(membership, membership.voters)
     if voters_max < ZONES_MIN or not votes or is_spread(votes):
         return ""
-    eligible = [node_id for node_id in membership.learners if LEARNER not in membership.members[node_id].attributes]
+    eligible = [node_id for node_id in membership.learners if Description.of(membership.members[node_id]).may_vote]
     (zone, _), count = max(sorted(collections.Counter(votes).items()), key=lambda item: (item[1], bool(item[0][0])))
     if not zone or len({*votes, *_zones(membership, eligible)}) < ZONES_MIN:
         return ""
@@ -59,4 +59,4 @@ def crowded_zone_finding(membership: Membership, voters_max: int) -> str:
 
 
 def _zones(membership: Membership, node_ids: Iterable[str]) -> list[Zone]:
-    return [zone_key(node_id, membership.members[node_id].attributes.get(ZONE, "")) for node_id in node_ids]
+    return [zone_key(node_id, Description.of(membership.members[node_id]).zone) for node_id in node_ids]

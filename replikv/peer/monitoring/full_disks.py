@@ -1,7 +1,6 @@
 """Lets other members, above all the host's workers, name a full disk as the reason why their writes time out.
 
-An announcement would have to be written to the log, so the peer says it in its hello instead. It uses a value of the
-``CATCHING_UP`` attribute, because a leader would record an attribute that it does not know in the membership.
+An announcement would have to be written to the log, so the peer says it in its hello instead.
 """
 
 from collections.abc import Awaitable, Callable
@@ -10,11 +9,8 @@ from typing import Final
 import trio
 
 from replikv.peer.driver import Driver
-from replikv.peer.membership.attributes import CATCHING_UP
 
-__all__ = ["DISK_FULL", "full_voters", "report_full_disk"]
-
-DISK_FULL: Final = "disk-full"
+__all__ = ["full_voters", "report_full_disk"]
 
 GREETINGS: Final = 3
 """How many times each change is sent, since a greeting is not acknowledged. A new connection also carries a hello."""
@@ -26,7 +22,7 @@ def full_voters(driver: Driver) -> list[str]:
     return [
         node_id
         for node_id in sorted(admission.membership.voters)
-        if admission.attributes_of(node_id).get(CATCHING_UP) == DISK_FULL and links.get(node_id, {}).get("connected")
+        if admission.description_of(node_id).is_disk_full and links.get(node_id, {}).get("connected")
     ]
 
 

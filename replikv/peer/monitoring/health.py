@@ -9,13 +9,12 @@ import trio
 
 from replikv.peer.bootstrap.quorum_recovery import QuorumRecovery
 from replikv.peer.membership.announcements import backup_failures
-from replikv.peer.membership.attributes import kind_of
 from replikv.peer.membership.zones import CROWDED_S, crowded_zone_finding
 from replikv.peer.monitoring.dns_listing import unlisted_members
 from replikv.peer.monitoring.doctor import ELECTION_TIMEOUTS, RECENT_S, RECOVERY_NOTICE
 from replikv.peer.monitoring.full_disks import full_voters
 from replikv.peer.monitoring.observations import Contact, FollowerLag, Observations, SnapshotSending
-from replikv.peer.monitoring.restores import RestoreMark
+from replikv.peer.monitoring.restores import restore_in, restore_notice
 from replikv.peer.monitoring.unavailability import held_writes, unfinished_restore
 from replikv.peer.runtime import Runtime
 from replikv.process.logs import get_logger
@@ -130,11 +129,11 @@ class HealthTracker:
                 self._log.warning("quorum recovered", reason=RECOVERY_NOTICE)
         if (membership := self._runtime.admission.membership) is not self._searched and not self._restored[0]:
             self._searched = membership
-            if (mark := RestoreMark.find(membership)) and mark.notice:
+            if (mark := restore_in(membership)) and (notice := restore_notice(mark)):
                 ago_s = max(0.0, time.time() - mark.unix_time)
-                self._restored = mark.notice, now - ago_s
+                self._restored = notice, now - ago_s
                 if ago_s <= RECENT_S:
-                    self._log.warning("restored backup may be out of date", reason=mark.notice)
+                    self._log.warning("restored backup may be out of date", reason=notice)
 
     def _bootstrap_diagnosis(self) -> str | None:
         runtime, bootstrap = self._runtime, self._runtime.bootstrap
@@ -257,7 +256,7 @@ class HealthTracker:
             if last_contact is None
             else (runtime.driver.ticks - last_contact) * runtime.settings.heartbeat_interval_s
         )
-        attributes, record = runtime.admission.attributes_of(node_id), runtime.admission.membership.members.get(node_id)
+        record = runtime.admission.membership.members.get(node_id)
         return Contact(
             node_id=node_id,
             address="" if record is None else record.address,
@@ -265,7 +264,7 @@ class HealthTracker:
             silent_s=min(silent_s, link_s) if connected else silent_s,
             connected=connected,
             away_s=0.0 if connected else link_s,
-            kind=kind_of(attributes),
+            kind=runtime.admission.description_of(node_id).kind,
         )
 
     def _followers(self, last_index: int, now: float) -> list[FollowerLag]:

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from replikv.machine.replica import Replica
 from replikv.peer.driver import Driver
-from replikv.peer.membership.attributes import ZONE
+from replikv.peer.membership.description import Description
 from replikv.peer.monitoring.histograms import Distribution, Histogram
 from replikv.peer.monitoring.status import Status
 from replikv.peer.monitoring.unavailability import unreachable_voters
@@ -122,7 +122,7 @@ def metrics_of(storage: Storage, driver: Driver, *, watches: int, failing_backup
     raft, replica, proposals = driver.node.raft, driver.replica, driver.proposals
     image, membership = storage.image, driver.admission.membership
     last_index = raft.log.last_index()
-    zones = (membership.members[node_id].attributes.get(ZONE) for node_id in sorted(membership.voters))
+    zones = (Description.of(membership.members[node_id]).zone for node_id in sorted(membership.voters))
     return Metrics(
         node_id=driver.node_id,
         leader=raft.leader or None,

@@ -4,7 +4,7 @@ import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
-from replikv.peer.membership.attributes import MemberKind
+from replikv.peer.membership.description import MemberKind
 from replikv.transport.refusals import Rejection
 
 __all__ = ["Contact", "Divergence", "FollowerLag", "Observations", "SnapshotSending"]

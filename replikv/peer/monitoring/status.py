@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from replikv.peer.driver import Driver
-from replikv.peer.membership.attributes import ZONE
+from replikv.peer.membership.description import Description
 from replikv.peer.monitoring.unavailability import unreachable_voters
 from replikv.peer.snapshots.continuous import ContinuousBackup
 from replikv.raft.roles import Role
@@ -110,7 +110,7 @@ def status_of(
             node_id: Member(
                 record.address,
                 "voter" if membership.is_voter(node_id) else "learner",
-                record.attributes.get(ZONE, ""),
+                Description.of(record).zone,
                 node_id not in unreachable,
             )
             for node_id, record in membership.members.items()

@@ -3,7 +3,7 @@
 import math
 
 from replikv.peer.driver import Driver
-from replikv.peer.membership.attributes import is_permanent_learner
+from replikv.peer.membership.description import Description
 from replikv.peer.membership.restoring import awaited_learners, is_restoring_file, restorer
 from replikv.peer.monitoring.full_disks import full_voters
 from replikv.process.stalls import recent_stall
@@ -56,7 +56,7 @@ def held_writes(driver: Driver) -> str:
     if driver.node.raft.leader == NO_NODE or restorer(membership) or not (pod := driver.write_hold.lone_pod):
         return ""
     others = sorted(
-        each for each in membership.learners if not is_permanent_learner(membership.members[each].attributes)
+        each for each in membership.learners if not Description.of(membership.members[each]).is_permanent_learner
     )
     check = f", or check the process, disk and network of {', '.join(others[:3])}" if others else ""
     return (

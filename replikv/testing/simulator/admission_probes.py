@@ -7,9 +7,10 @@ have no side effects, so the simulator probes them at every start and after ever
 import copy
 import dataclasses
 import sys
+from typing import Final
 
 from replikv.peer.membership.admission import Admission
-from replikv.peer.membership.attributes import EMPTY, ORIGIN
+from replikv.peer.membership.description import Description
 from replikv.raft.entries import EntryKind
 from replikv.raft.membership import MembershipChange
 from replikv.raft.stable import MemoryStorage
@@ -19,11 +20,14 @@ from replikv.transport.refusals import FOR_SILENCE, Refused
 
 __all__ = ["changes_after", "check_refusals", "foreign_hello"]
 
+_EMPTY: Final = Description(is_empty=True, origin="").for_hello()
+_WITHOUT_ORIGIN: Final = Description(origin="").for_hello()
+
 
 def foreign_hello(admission: Admission, node_id: str, incarnation: str) -> Hello:
     """Return a hello that appears to come from another cluster with the same startup arguments as this one."""
     return dataclasses.replace(
-        admission.hello(), node_id=node_id, incarnation=incarnation, attributes={ORIGIN: "other"}
+        admission.hello(), node_id=node_id, incarnation=incarnation, attributes=Description(origin="other").for_hello()
     )
 
 
@@ -46,9 +50,7 @@ def check_refusals(admission: Admission, log: MemoryStorage) -> None:
     for change in changes_after(log, admission.applied_index):
         bound.update(one.node_id for one in change.changes if one.incarnation)
     for node_id in sorted(bound & members.keys() - {own.node_id}):
-        empty = Hello(
-            cluster_id=own.cluster_id, node_id=node_id, incarnation="new", attributes={EMPTY: "yes", ORIGIN: ""}
-        )
+        empty = Hello(cluster_id=own.cluster_id, node_id=node_id, incarnation="new", attributes=_EMPTY)
         expect("lost disks do not vote", Refused.INCARNATION, empty)
         other = foreign_hello(admission, node_id, members[node_id].incarnation)
         expect("cluster isolation", Refused.CLUSTER, dataclasses.replace(other, cluster_id="other"))
@@ -69,7 +71,7 @@ def check_refusals(admission: Admission, log: MemoryStorage) -> None:
 def _check_admissions(admission: Admission, pending: set[str]) -> None:
     """Check that the peer would admit members, including those that joined or rejoined after its last log entry."""
     own, later = admission.hello(), sys.maxsize
-    attributes = {ORIGIN: admission.origin or "unknown here"}
+    attributes = Description(origin=admission.origin or "unknown here").for_hello()
     callers = {(node_id, "later", later) for node_id in (*admission.membership.ids, *pending, "newcomer")}
     for node_id, record in admission.membership.members.items():
         if record.incarnation and (record.bound_index or admission.known_incarnation(node_id) == record.incarnation):
@@ -89,7 +91,7 @@ def _check_admissions(admission: Admission, pending: set[str]) -> None:
         earlier = dataclasses.replace(hello, incarnation="earlier", bound_index=min(index, admission.applied_index))
         if index < later and not (scratch.replaces(earlier) and scratch._refusal(earlier)):
             violated("lost disks do not vote", f"{own.node_id} would admit an earlier incarnation of {node_id}")
-        unaware = dataclasses.replace(hello, attributes={ORIGIN: ""})
+        unaware = dataclasses.replace(hello, attributes=_WITHOUT_ORIGIN)
         first_time = node_id in admission.membership.ids and admission._bound(node_id) is None
         if admission.origin and not first_time and (admission.other_cluster(unaware) is None) != (index < later):
             violated(
@@ -109,7 +111,7 @@ def _check_first_hellos(admission: Admission) -> None:
         if not (admission.known_incarnation(node_id) or admission.is_empty()):
             scratch, hello = (
                 _copy(admission),
-                dataclasses.replace(own, node_id=node_id, bound_index=0, attributes={ORIGIN: ""}),
+                dataclasses.replace(own, node_id=node_id, bound_index=0, attributes=_WITHOUT_ORIGIN),
             )
             first, second = (scratch.admit(dataclasses.replace(hello, incarnation=one)) for one in "ab")
             if first is not None or second is None:
@@ -123,4 +125,5 @@ def _check_first_hellos(admission: Admission) -> None:
 def _copy(admission: Admission) -> Admission:
     scratch = copy.copy(admission)
     scratch._claimed, scratch._hellos = dict(admission._claimed), dict(admission._hellos)
+    scratch._described = dict(admission._described)
     return scratch

@@ -21,7 +21,7 @@ from replikv.errors import (
     UpgradeRequiredError,
     WrongClusterError,
 )
-from replikv.peer.membership.attributes import is_permanent_learner
+from replikv.peer.membership.description import Description
 from replikv.raft.roles import Role
 from replikv.settings import Settings
 from replikv.storage.base import StorageFullError
@@ -153,7 +153,7 @@ class Site:
 
     def _may_vote(self, host: Host) -> bool:
         record = self.oracle.membership.members.get(host.node_id)
-        return record is not None and not is_permanent_learner(record.attributes)
+        return record is not None and not Description.of(record).is_permanent_learner
 
     def leader(self) -> ObservedNode | None:
         """Return the leader with the highest term, or None if there is no leader."""

@@ -19,7 +19,7 @@ from replikv.machine.envelope import HEADER, HEADER_BYTES, CommandKind, ResultSt
 from replikv.machine.keyspace import Changes
 from replikv.machine.record import RECORD_HEADER
 from replikv.peer.driver import Driver
-from replikv.peer.membership.attributes import SILENT
+from replikv.peer.membership.description import Description
 from replikv.raft.entries import Entry, EntryKind, SnapshotMetadata
 from replikv.raft.membership import ChangeKind, Membership, MembershipChange
 from replikv.raft.messages import AppendEntriesResponse, Message, RequestVote, RequestVoteResponse, TimeoutNow
@@ -399,7 +399,7 @@ class Oracle:
                 for change in MembershipChange.decode(entry.data).changes:
                     self.removed.pop(change.node_id, None)
                     if change.kind is ChangeKind.REMOVE:
-                        self.removed[change.node_id] = SILENT in (change.attributes or {})
+                        self.removed[change.node_id] = Description.of_change(change).is_silent
 
     def _check_copies(self, node: ObservedNode, entry: Entry) -> None:
         """Check that with ``expect`` above 1, two pods have stored a write before any replica applies it.
@@ -589,7 +589,7 @@ def _is_write(command: bytes, key_leases: Collection[int]) -> bool:
 
 def crowded_zone(membership: Membership, voters: Collection[str]) -> str:
     """Return a zone whose loss would leave no majority of these voters, or an empty string."""
-    zones = [membership.members[node_id].attributes.get("zone", "") for node_id in sorted(voters)]
+    zones = [Description.of(membership.members[node_id]).zone for node_id in sorted(voters)]
     return next((zone for zone in zones if zone and 2 * zones.count(zone) >= len(zones)), "")
 
 

@@ -12,7 +12,7 @@ import trio
 from replikv.cluster.cluster import Cluster
 from replikv.errors import ClusterClosedError
 from replikv.peer.driver import Driver
-from replikv.peer.membership.attributes import is_permanent_learner
+from replikv.peer.membership.description import Description
 from replikv.peer.system import SYSTEM, System
 from replikv.process.threads import SIMULATED_WAIT
 from replikv.raft.node import RawNode
@@ -83,7 +83,7 @@ class Process(BaseProcess):
         waits = node_id in membership.learners and len(membership.voters) < peer.settings.voters_max
         if waits and not crowded_zone(membership, membership.voters):
             waits = not crowded_zone(membership, membership.voters | {node_id})
-        if record is None or membership.joint or (waits and not is_permanent_learner(record.attributes)):
+        if record is None or membership.joint or (waits and not Description.of(record).is_permanent_learner):
             violated(
                 "accurate readiness",
                 f"{self.name} reports ready before {node_id} has become a voter: {describe(membership)}",

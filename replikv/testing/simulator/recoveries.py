@@ -23,7 +23,7 @@ from replikv.errors import (
 )
 from replikv.machine.record import mod_revision_of
 from replikv.peer.bootstrap.expect import dns_staleness_max_s
-from replikv.peer.monitoring.restores import RestoreMark
+from replikv.peer.monitoring.restores import restore_in
 from replikv.raft.errors import InvalidChangeError, ProposalDroppedError
 from replikv.raft.membership import ChangeKind, MemberChange, MembershipChange, Transition
 from replikv.storage.generations import Generation
@@ -297,7 +297,7 @@ class Recoveries(Disasters):
     def _check_loss_is_reported(self) -> None:
         """Check that a restore which has lost an acknowledged write carries a warning."""
         for node in _nodes(self._site.enabled_hosts()):
-            mark = RestoreMark.find(node.driver.admission.membership)
+            mark = restore_in(node.driver.admission.membership)
             if mark and mark.is_final and any(key not in node.replica.keyspace for key in self._acknowledged):
                 violated("recovery keeps the newest data", f"{node.node_id} silently restored an incomplete backup")
 

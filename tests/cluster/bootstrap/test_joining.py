@@ -20,6 +20,7 @@ from replikv import (
     WrongClusterError,
 )
 from replikv.peer.bootstrap.joining import Joiner
+from replikv.peer.membership.description import Description
 from replikv.peer.membership.messages import JoinRequest, encode_request
 from replikv.peer.network.sizes import announced
 from replikv.storage.memory import VolatileStorage
@@ -221,7 +222,7 @@ async def test_the_membership_records_zone_version_and_storage(autojump_clock: t
             version = known["a"]["version"]
             assert version
             commands = str(peer_of(cluster).replica.supported_versions.commands)
-            alike = {"commands": commands, "storage": "memory", "version": version, **announced(Settings())}
+            alike = {"commands": commands, "storage": "memory", "version": version, **announced(Settings()).encode()}
             alike |= {"origin": peers["a"].status().origin, "spreads": "yes", "marks": "yes"}
             assert {
                 "a": {**alike, "zone": "east"},
@@ -433,7 +434,7 @@ async def test_a_malformed_request_from_a_non_member_closes_its_channel_and_chan
 
 async def test_a_joiner_reports_how_long_it_has_waited_and_why(autojump_clock: trio.abc.Clock) -> None:
     """``doctor()`` uses this diagnosis to explain why the peer has not started yet."""
-    joiner = Joiner(MemoryTransport(), Settings(), node_id="d", address="m-d", listen="m-d", attributes={})
+    joiner = Joiner(MemoryTransport(), Settings(), node_id="d", address="m-d", listen="m-d", description=Description())
     assert joiner.diagnosis() == "joining for 0.0 s: no member has answered yet"
     with trio.move_on_after(5):
         await joiner.join(VolatileStorage(), lambda: ["m-a"])

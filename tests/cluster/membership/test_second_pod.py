@@ -13,7 +13,7 @@ from support.simulated import can_write, machines, start
 from support.tiers import long
 
 from replikv import ClusterClosedError, UnavailableError
-from replikv.peer.monitoring.restores import RestoreMark
+from replikv.peer.monitoring.restores import restore_in
 from replikv.raft.reconfiguration import membership_at
 from replikv.recipes import Schedule, ServiceRegistry
 
@@ -112,7 +112,7 @@ async def test_stopping_all_pods_is_quick_and_ends_with_a_complete_backup(autoju
 
         pods.start("def")
         await pods.check(20)
-        assert RestoreMark.find(pods["d"]._open_peer().supervisor.runtime.admission.membership).is_final
+        assert restore_in(pods["d"]._open_peer().supervisor.runtime.admission.membership).is_final
         with trio.fail_after(1):
             async with pods["d"].lock("x"):
                 pass

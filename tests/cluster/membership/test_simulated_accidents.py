@@ -11,7 +11,7 @@ from support.simulated import can_write, can_write_with_new_pod, machines, start
 from support.tiers import slow
 
 from replikv import UnavailableError
-from replikv.peer.membership.attributes import STRANDED
+from replikv.peer.membership.description import Description
 from replikv.raft.messages import RequestVote
 from replikv.testing.simulator.drills.cluster import DrillCluster, runtime_of
 from replikv.testing.simulator.network import between
@@ -24,7 +24,7 @@ def has_heard(host, other):
 def is_stranded(host):
     process, hellos = host.processes[0], []
     process.do(lambda: hellos.append(process.cluster._runner.peer.supervisor.connections.hello()))
-    return STRANDED in hellos[0].attributes
+    return Description.of_hello(hellos[0]).stranded is not None
 
 
 def cut_off(simulation, *hosts):
@@ -618,7 +618,7 @@ def test_a_peer_is_not_stranded_when_it_resumes_from_a_pause(place):
         process.do(lambda: hellos.append(process.cluster._runner.peer.supervisor.connections.hello()))
         assert simulation.advance_until(lambda: hellos, 5.0)
 
-        assert STRANDED not in hellos[0].attributes
+        assert Description.of_hello(hellos[0]).stranded is None
 
 
 @pytest.mark.slow

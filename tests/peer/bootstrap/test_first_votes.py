@@ -3,7 +3,6 @@
 import pytest
 
 from replikv.peer.bootstrap.static import StaticBootstrap
-from replikv.peer.membership.attributes import EMPTY
 from replikv.raft.membership import Membership
 from replikv.raft.messages import Heartbeat, RequestVote
 from replikv.transport.base import Hello
@@ -13,7 +12,7 @@ MEMBERS = Membership.of_voters({"a": "a", "b": "b", "c": "c"})
 
 def hello(node_id, state):
     """An "unbound" member has data, and a "bound" one has also applied the members' incarnations."""
-    attributes = {EMPTY: "yes"} if state == "empty" else {}
+    attributes = {"empty": "yes"} if state == "empty" else {}
     return Hello(
         cluster_id="", node_id=node_id, incarnation="", bound_index=5 * (state == "bound"), attributes=attributes
     )

@@ -7,7 +7,7 @@ import pytest
 
 from replikv.peer.config import PeerConfig
 from replikv.peer.membership.admission import OTHERS_MAX, Admission, cluster_id_of
-from replikv.peer.membership.attributes import LEARNER, LEASE
+from replikv.peer.membership.description import Description, VoteLease
 from replikv.peer.peer import Peer
 from replikv.peer.supervisor import Supervisor
 from replikv.raft.entries import Entry, EntryKind, SnapshotMetadata
@@ -232,13 +232,13 @@ def test_a_refused_peer_is_not_remembered() -> None:
 
 def test_read_leases_require_the_same_vote_lease_on_all_members() -> None:
     """One member with a shorter vote lease, or none, disables read leases until it announces a matching one."""
-    admission = Admission(US, membership(), attributes={LEASE: "1.0"})
-    for told, alike in (("1.0", True), ("0.5", False)):
+    admission = Admission(US, membership(), description=Description(vote_lease=VoteLease(10, 0.1)))
+    for told, alike in (("10 0.1", True), ("10 0.05", False), ("1.0", False)):
         assert admission.admit(hello("b", "b1", lease=told)) is None
-        assert admission.admit(hello("c", "c1", lease="1.0")) is None
+        assert admission.admit(hello("c", "c1", lease="10 0.1")) is None
         assert alike == admission.vote_leases_match
 
-    assert admission.admit(hello("b", "b1", lease="1.0")) is None
+    assert admission.admit(hello("b", "b1", lease="10 0.1")) is None
     assert admission.vote_leases_match
     assert admission.admit(hello("c", "c1")) is None
     assert not admission.vote_leases_match
@@ -278,11 +278,11 @@ BOUND = MemberRecord("host-b:1", "b1", 5, {"version": "1", "zone": "z"})
         # Of a process that is not the bound one nothing is recorded.
         (BOUND, hello(incarnation="b2", version="2", bound=6, address="moved:1"), {}),
         # What the cluster gave it stays.
-        (MemberRecord("host-b:1", "b1", 5, {LEARNER: "always"}), hello(), {}),
+        (MemberRecord("host-b:1", "b1", 5, {"learner": "always"}), hello(), {}),
         (
-            MemberRecord("host-b:1", "b1", 5, {LEARNER: "always"}),
+            MemberRecord("host-b:1", "b1", 5, {"learner": "always"}),
             hello(version="1"),
-            {"attributes": {"version": "1", LEARNER: "always"}},
+            {"attributes": {"version": "1", "learner": "always"}},
         ),
         # Of who is new, all at once.
         (
@@ -301,7 +301,7 @@ def test_changed_member_attributes_are_recorded(record: MemberRecord, told: Hell
 
 
 def test_the_leader_records_its_own_attributes() -> None:
-    admission = Admission(US, membership(a=("a1", 5)), attributes={"zone": "z"})
+    admission = Admission(US, membership(a=("a1", 5)), description=Description(zone="z"))
     assert (
         MembershipChange((MemberChange(ChangeKind.UPDATE, "a", "host-a:1", attributes={"zone": "z"}),))
         == admission.unrecorded()

@@ -2,7 +2,6 @@
 
 import pytest
 
-from replikv.peer.membership.attributes import LEARNER
 from replikv.peer.membership.changes import fulfilled, validation_error, with_final_attributes
 from replikv.raft.membership import ChangeKind, MemberChange, MemberRecord, Membership
 
@@ -16,7 +15,7 @@ MEMBERSHIP = Membership(
         "b": MemberRecord("m-b", "b1", 1),
         "c": MemberRecord("m-c"),
         "d": MemberRecord("m-d", "d1", 4, {"zone": "z"}),
-        "e": MemberRecord("m-e", "e1", 5, {LEARNER: "always", "zone": "z"}),
+        "e": MemberRecord("m-e", "e1", 5, {"learner": "always", "zone": "z"}),
     },
 )
 JOINT = Membership(
@@ -41,8 +40,8 @@ JOINT = Membership(
         ([MemberChange(ADD_LEARNER, "a", "m-a", "a2")], False),
         ([MemberChange(ADD_LEARNER, "a")], False),
         ([MemberChange(ADD_LEARNER, "d", attributes={"zone": "other"})], True),
-        ([MemberChange(ADD_LEARNER, "d", attributes={LEARNER: "always"})], False),
-        ([MemberChange(ADD_LEARNER, "e", attributes={LEARNER: "always"})], True),
+        ([MemberChange(ADD_LEARNER, "d", attributes={"learner": "always"})], False),
+        ([MemberChange(ADD_LEARNER, "e", attributes={"learner": "always"})], True),
         ([MemberChange(REMOVE, "x")], True),
         ([MemberChange(REMOVE, "a")], False),
         ([MemberChange(ADD_VOTER, "a"), MemberChange(REMOVE, "x")], True),
@@ -94,12 +93,12 @@ def test_valid_changes_may_be_proposed(changes: list[MemberChange]) -> None:
         (MemberChange(ADD_VOTER, "d"), MemberChange(ADD_VOTER, "d")),
         (MemberChange(ADD_VOTER, "e"), MemberChange(ADD_VOTER, "e", attributes={"zone": "z"})),
         (
-            MemberChange(ADD_LEARNER, "d", attributes={LEARNER: "always"}),
-            MemberChange(ADD_LEARNER, "d", attributes={LEARNER: "always", "zone": "z"}),
+            MemberChange(ADD_LEARNER, "d", attributes={"learner": "always"}),
+            MemberChange(ADD_LEARNER, "d", attributes={"learner": "always", "zone": "z"}),
         ),
         (
-            MemberChange(ADD_LEARNER, "x", "m-x", attributes={LEARNER: "always"}),
-            MemberChange(ADD_LEARNER, "x", "m-x", attributes={LEARNER: "always"}),
+            MemberChange(ADD_LEARNER, "x", "m-x", attributes={"learner": "always"}),
+            MemberChange(ADD_LEARNER, "x", "m-x", attributes={"learner": "always"}),
         ),
         # Who joins says all of what it is.
         (

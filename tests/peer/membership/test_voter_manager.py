@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from replikv.peer.membership.admission import Admission
-from replikv.peer.membership.attributes import EPHEMERAL, LEARNER, ZONE
+from replikv.peer.membership.description import Description
 from replikv.peer.membership.voters import VoterManager
 from replikv.raft.core import Config
 from replikv.raft.entries import EntryKind
@@ -37,7 +37,7 @@ class Leader:
         self.storage = MemoryStorage(self.membership)
         self.node = RawNode(Config(node_id="a", election_ticks=ELECTION), self.storage, Random(1))
         identity = Identity("cluster", "a", "a1", "m-a", "m-a")
-        self.admission = Admission(identity, self.membership, attributes=records["a"].attributes)
+        self.admission = Admission(identity, self.membership, description=Description.of(records["a"]))
         self.voter_manager = VoterManager(self.node, self.admission, SETTINGS)
         self.ticks = 100
         self.node.campaign()
@@ -126,9 +126,9 @@ def test_nothing_is_proposed_while_a_change_is_under_way() -> None:
     ("attributes", "silent", "expected"),
     [
         ({}, "", "bc"),
-        ({"b": {LEARNER: "always"}}, "", "cd"),
+        ({"b": {"learner": "always"}}, "", "cd"),
         ({}, "b", "cd"),
-        ({"a": {ZONE: "x"}, "b": {ZONE: "x"}, "c": {ZONE: "x"}, "d": {ZONE: "y"}}, "", "bd"),
+        ({"a": {"zone": "x"}, "b": {"zone": "x"}, "c": {"zone": "x"}, "d": {"zone": "y"}}, "", "bd"),
     ],
 )
 def test_eligible_learners_in_zones_with_the_fewest_voters_are_promoted(
@@ -215,7 +215,7 @@ def test_a_member_at_most_an_election_timeout_behind_is_caught_up() -> None:
 
 def test_a_reelected_leader_resets_the_catch_up_index() -> None:
     """The index from its earlier term may be far behind, so at first a member needs the leader's whole log."""
-    leader = Leader("b", {"b": {LEARNER: ""}})
+    leader = Leader("b", {"b": {"learner": ""}})
     leader.tick(2 * ELECTION, hear="b")
     held = leader.node.raft.log.last_index()
     leader.node.raft.become_follower(leader.node.raft.term + 1, "")
@@ -233,7 +233,7 @@ def test_a_reelected_leader_resets_the_catch_up_index() -> None:
 
 def test_a_member_reported_as_unreachable_is_not_caught_up() -> None:
     """It has every entry, but its connection broke, so the leader has to probe it first."""
-    leader = Leader("b", {"b": {LEARNER: ""}})
+    leader = Leader("b", {"b": {"learner": ""}})
     leader.tick(2 * ELECTION, hear="b")
     assert leader.standing("b")["caught_up"]
 
@@ -260,7 +260,9 @@ def test_a_change_that_would_cost_the_quorum_is_refused() -> None:
 def test_an_ephemeral_leader_presumes_members_without_recorded_attributes_are_ephemeral():
     """This holds even before the leader's own attributes are recorded."""
     leader = Leader("b")
-    admission = Admission(Identity("cluster", "a", "a1", "m-a", "m-a"), leader.membership, 0, {EPHEMERAL: "yes"})
+    admission = Admission(
+        Identity("cluster", "a", "a1", "m-a", "m-a"), leader.membership, 0, Description(is_ephemeral=True)
+    )
 
     states = VoterManager(leader.node, admission, SETTINGS).member_states()
 

@@ -9,7 +9,6 @@ from random import Random
 import pytest
 
 from replikv import Settings
-from replikv.peer.membership.attributes import LEARNER, ZONE
 from replikv.peer.membership.readiness import unready_reason
 from replikv.peer.membership.voters import MemberState, plan_role_changes
 from replikv.peer.membership.zones import crowded_zone_finding
@@ -44,7 +43,7 @@ def plan(states: Sequence[MemberState], voters_max: int, *, spread: bool = True)
 
 def membership_of(states: Sequence[MemberState]) -> Membership:
     def record(state: MemberState) -> MemberRecord:
-        attributes = {ZONE: state.zone, LEARNER: "" if state.promotable else "always"}
+        attributes = {"zone": state.zone, "learner": "" if state.promotable else "always"}
         return MemberRecord(state.node_id, "i", 1, {name: value for name, value in attributes.items() if value})
 
     return Membership(

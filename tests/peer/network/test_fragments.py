@@ -51,7 +51,7 @@ def fragments(message: bytes, size: int, number: int = 1) -> list[Fragment]:
 def test_a_message_is_fragmented_only_if_it_exceeds_either_sides_frame_limit() -> None:
     small = dataclasses.replace(SETTINGS, entry_bytes_max=2 * MIB + KIB, frame_bytes_max=4 * MIB)
     for ours, theirs in ((SETTINGS, small), (small, SETTINGS)):
-        sender, wire = sending(announced(theirs), ours)
+        sender, wire = sending(announced(theirs).for_hello(), ours)
         message = bytes(4 * MIB)
         assert sender.send("b", message)
         assert [message] == wire.sent
@@ -88,7 +88,7 @@ def test_invalid_size_attributes_fall_back_to_valid_limits(nonsense: str) -> Non
 
 
 def test_sending_stops_and_reports_failure_when_a_fragment_does_not_fit_the_outbox() -> None:
-    sender, wire = sending(announced(SETTINGS))
+    sender, wire = sending(announced(SETTINGS).for_hello())
     wire.room = 3
     assert not sender.send("b", bytes(9 * MIB))
     assert 3 == len(wire.sent)

@@ -8,7 +8,7 @@ import trio
 
 from replikv.cluster.cluster import Cluster
 from replikv.errors import OutcomeUnknownError, RemovedError, ReplikvError, UnavailableError
-from replikv.peer.membership.attributes import kind_of
+from replikv.peer.membership.description import Description
 from replikv.peer.runtime import Runtime
 from replikv.testing.simulator.host import Host, Site
 from replikv.testing.simulator.network import between
@@ -228,7 +228,7 @@ class DrillCluster:
             if not follows or node.driver.applier.index < leader.raft.log.committed:
                 return f"{host.name} is lagging behind"
             truth = node.incarnation, host.address, not self.options.disposable
-            if (record.incarnation, record.address, kind_of(record.attributes).is_durable) != truth:
+            if (record.incarnation, record.address, Description.of(record).kind.is_durable) != truth:
                 return f"the member record for {host.node_id} is incorrect: {record}"
             needed = (membership.ids if host.node_id in membership.voters else membership.voters) - {host.node_id}
             if absent := [

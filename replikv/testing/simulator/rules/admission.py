@@ -4,10 +4,10 @@ import copy
 import itertools
 from collections.abc import Sequence
 
-from replikv.peer.bootstrap.expect import VIEW, ExpectBootstrap, dns_staleness_max_s
+from replikv.peer.bootstrap.expect import ExpectBootstrap, dns_staleness_max_s
 from replikv.peer.bootstrap.joining import Joiner
 from replikv.peer.driver import Driver
-from replikv.peer.membership.attributes import EMPTY, HOLDS_LEASE, ORIGIN, PARTNER, REJOINS, STRANDED
+from replikv.peer.membership.description import Description
 from replikv.peer.network.connections import Connections
 from replikv.peer.runtime import Runtime
 from replikv.raft.membership import ChangeKind, Membership
@@ -57,7 +57,7 @@ class AdmissionChecks(Checks):
         """
         own = bootstrap.hello()
         others = {hello.incarnation: hello for hello in hellos if hello.incarnation != own.incarnation}.values()
-        agreed = all(hello.attributes.get(VIEW) == own.attributes[VIEW] for hello in others)
+        agreed = all(Description.of_hello(hello).view == Description.of_hello(own).view for hello in others)
         first = all(own.node_id < hello.node_id for hello in others)
         enough = len(others) + 1 >= self._options.peers
         self._world.counts["bootstraps delayed by differing peer lists"] += first and enough and not (agreed or silent)
@@ -130,17 +130,15 @@ class AdmissionChecks(Checks):
 
     def _check_hello(self, process: Process, connections: Connections, result: Hello) -> None:
         """Check that a peer's hello (handshake) message is accurate, since voting, repair and recovery depend on it."""
-        node, attributes = node_of(connections._runtime().driver), result.attributes
+        node, said = node_of(connections._runtime().driver), Description.of_hello(result)
         log, membership = node.raft.log, node.driver.admission.membership
-        commit = attributes.get(REJOINS, "").partition(" ")[0]
         settings, leaderless_s = node.driver.settings, process.oracle.leaderless_s(node)
         stranded_s = (dns_staleness_max_s(settings) - settings.election_timeout_s) / (1 + self._options.drift)
-        is_stranded = attributes.get(STRANDED, HOLDS_LEASE) != HOLDS_LEASE
         wrong = {
-            EMPTY: (EMPTY in attributes) != (node.raft.term == log.last_index() == 0),
-            PARTNER: PARTNER in attributes and (membership.joint or not self._is_one_of_two(node, attributes[PARTNER])),
-            REJOINS: commit.isdecimal() and int(commit) > log.committed,
-            STRANDED: is_stranded and leaderless_s < stranded_s and not self._options.clock_jumps,
+            "is_empty": said.is_empty != (node.raft.term == log.last_index() == 0),
+            "partner": said.partner and (membership.joint or not self._is_one_of_two(node, said.partner)),
+            "last_commit": said.last_commit and said.last_commit.log_index > log.committed,
+            "stranded": said.stranded and leaderless_s < stranded_s and not self._options.clock_jumps,
         }
         record = membership.members.get(node.node_id)
         if record and record.incarnation == node.incarnation and result.bound_index != record.bound_index:
@@ -148,11 +146,10 @@ class AdmissionChecks(Checks):
                 "accurate handshakes",
                 f"{process.name} sent a hello with an incorrect bound_index: {result.bound_index}",
             )
-        if false_attributes := [name for name in wrong if wrong[name]]:
+        if fields := [name for name in wrong if wrong[name]]:
             violated(
                 "accurate handshakes",
-                f"{process.name} sent a hello with the incorrect attribute"
-                f" {false_attributes[0]}={attributes.get(false_attributes[0])!r}",
+                f"{process.name} sent a hello with the incorrect field {fields[0]}={getattr(said, fields[0])!r}",
             )
 
     @staticmethod
@@ -188,7 +185,7 @@ class AdmissionChecks(Checks):
         admission = driver.admission
         if (hello := admission.hello_of(sender)) is None:
             return
-        if hello.attributes.get(ORIGIN) not in (None, "", admission.origin):
+        if admission.description_of(sender).origin not in (None, "", admission.origin):
             violated(
                 "cluster isolation", f"{process.name} accepted a frame from {sender}, which has a different origin"
             )

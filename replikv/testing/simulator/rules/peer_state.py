@@ -10,16 +10,7 @@ import math
 
 from replikv.peer.bootstrap.expect import dns_staleness_max_s
 from replikv.peer.membership import demotion, readiness
-from replikv.peer.membership.attributes import (
-    BACKUP,
-    EPHEMERAL,
-    LEARNER,
-    LEAVING,
-    ORIGIN,
-    RECOVERED,
-    RUN,
-    is_permanent_learner,
-)
+from replikv.peer.membership.description import Description
 from replikv.peer.membership.restoring import restorer
 from replikv.peer.runtime import Runtime
 from replikv.raft import elections
@@ -68,7 +59,7 @@ class PeerStateChecks(Checks):
     def _check_start(self, process: Process, runtime: Runtime) -> None:
         """Check that a peer's initial state matches the arguments it was started with."""
         given, options, raft = process.arguments, self._options, runtime.driver.node.raft
-        situation, told, own = runtime.decisions._situation(), runtime.admission.hello().attributes, runtime.identity
+        situation, told, own = runtime.decisions._situation(), runtime.admission.describe(), runtime.identity
         both = "members" in given and "join" in given
         others = {*given.get("members", {}).values(), *given.get("join", ())} - {own.address}
         waits = runtime.unused and (both or "expect" in given or options.backup or raft.membership.ids != {own.node_id})
@@ -80,9 +71,9 @@ class PeerStateChecks(Checks):
             "waiting for the others": waits and not (runtime.bootstrap and runtime.driver.bootstrapping),
             "asking join=": runtime.bootstrap and runtime.bootstrap.waits_for_all != both,
             "waiting for the backup": runtime.unused and runtime.awaits_restore != options.backup,
-            EPHEMERAL: (EPHEMERAL in told) != options.pods,
-            RUN: (RUN in told) != (options.pods and not options.in_memory),
-            BACKUP: (BACKUP in told) != options.backup,
+            "ephemeral": told.is_ephemeral != options.pods,
+            "run": bool(told.run) != (options.pods and not options.in_memory),
+            "backup": told.has_backup != options.backup,
         }
         if names := [name for name in wrong if wrong[name]]:
             violated(
@@ -125,10 +116,12 @@ class PeerStateChecks(Checks):
         admission, change = runtime.admission, runtime.admission.unrecorded()
         for one in change.changes if change else ():
             record, hello = admission.membership.members[one.node_id], admission.hello_of(one.node_id)
-            before, after = record.attributes, record.attributes if one.attributes is None else one.attributes
-            same_run = hello is not None and before.get(LEARNER) == LEAVING + hello.attributes.get(RUN, "")
-            kept = [RECOVERED, ORIGIN, *[LEARNER] * (same_run or is_permanent_learner(before))]
-            lost = [name for name in kept if before.get(name) and after.get(name) != before[name]]
+            before = Description.of(record)
+            after = before if one.attributes is None else Description.of_change(one)
+            same_run = hello is not None and before.leaving_run == Description.of_hello(hello).run
+            kept = ["recovery", "restore", "origin", "is_permanent_learner"]
+            lost = [name for name in kept if getattr(before, name) and getattr(after, name) != getattr(before, name)]
+            lost += ["leaving_run"] * (same_run and after.leaving_run != before.leaving_run)
             foreign = hello is not None and record.incarnation not in ("", hello.incarnation)
             if lost or foreign or (record.incarnation and one.incarnation):
                 violated(
@@ -143,7 +136,7 @@ class PeerStateChecks(Checks):
         own = runtime.identity.node_id
         others = membership.voters - {own}
         if others and all(map(runtime.address_book.connected, others)) and not runtime.driver.bootstrapping:
-            free = not membership.is_voter(own) and LEARNER in membership.members[own].attributes
+            free = not membership.is_voter(own) and not Description.of(membership.members[own]).may_vote
             if demotion._needed(runtime) == free:
                 violated(
                     "graceful shutdown",

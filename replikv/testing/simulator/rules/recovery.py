@@ -6,7 +6,7 @@ from replikv.machine.envelope import unpack_commands
 from replikv.machine.replica import Replica
 from replikv.peer.bootstrap import seeding
 from replikv.peer.bootstrap.quorum_recovery import QuorumRecovery, StrandedMember
-from replikv.peer.membership.attributes import LEARNER, ORIGIN, RECOVERED, is_permanent_learner
+from replikv.peer.membership.description import Description
 from replikv.peer.runtime import Runtime
 from replikv.peer.snapshots.continuous import ContinuousBackup
 from replikv.raft.entries import EntryKind
@@ -93,16 +93,16 @@ class RecoveryChecks(Checks):
         members = [one for one in survivors if one.node_id in before]
         members = [one for one in members if before[one.node_id].incarnation == one.incarnation]
         with_data = {one.node_id for one in survivors if one.raft.log.last_index()} | {own}
-        able = {one.node_id for one in members if LEARNER not in one.driver.admission.hello().attributes} & with_data
+        able = {one.node_id for one in members if one.driver.admission.own.may_vote} & with_data
         settled = runtime.driver.node.raft.log.last_index() == runtime.driver.node.raft.log.applied
-        workers = {name for name, record in before.items() if is_permanent_learner(record.attributes)}
+        workers = {name for name, record in before.items() if Description.of(record).is_permanent_learner}
         wrong = {
             "its term": any(one.raft.term >= term or one.raft.log.last_index() >= index for one in survivors),
             "its voters": own not in voters or not voters <= with_data or len(voters) > runtime.settings.voters_max,
             "too few voters": settled and len(voters) < min(len(able), runtime.settings.voters_max),
             "missing members": settled and not records.keys() >= workers | {one.node_id for one in members},
-            "its origin": runtime.admission.origin not in ("", records[own].attributes[ORIGIN]),
-            "no mark": RECOVERED not in records[own].attributes,
+            "its origin": runtime.admission.origin not in ("", Description.of(records[own]).origin),
+            "no mark": Description.of(records[own]).recovery is None,
         }
         if names := [name for name in wrong if wrong[name]]:
             violated(

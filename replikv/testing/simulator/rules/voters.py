@@ -4,8 +4,8 @@ import collections
 import math
 from typing import Final
 
-from replikv.peer.membership.attributes import LEARNER, SILENT
 from replikv.peer.membership.changes import MembershipChanges
+from replikv.peer.membership.description import Description
 from replikv.peer.membership.messages import ChangeRequest
 from replikv.peer.membership.restoring import restorer
 from replikv.peer.membership.voters import VoterManager
@@ -117,10 +117,10 @@ class VoterChecks(Checks):
         """
         before, settings, progress = leader.raft.membership, leader.driver.settings, leader.raft.tracker.progress
         alive = {one for one in before.ids if _silent_s(leader, one) < settings.election_timeout_s / 2}
-        willing = {one for one in before.learners if LEARNER not in before.members[one].attributes}
+        willing = {one for one in before.learners if Description.of(before.members[one]).may_vote}
         current = {one for one in willing & alive if progress[one].match == leader.raft.log.last_index()}
         able = {one for one in current if progress[one].state is ProgressState.REPLICATE}
-        able = {one for one in able if LEARNER not in leader.driver.admission.attributes_of(one)}
+        able = {one for one in able if leader.driver.admission.description_of(one).may_vote}
         led_long = leader.driver.ticks - manager._since > settings.election_ticks
         if before.voters <= alive and not before.learners:
             return
@@ -179,7 +179,7 @@ class VoterChecks(Checks):
                 needed = durable and one.node_id in before.voters and len(after.voters) < _VOTERS_MIN
                 silent_s = _silent_s(leader, one.node_id) + 1e-6
                 early = silent_s < max(limit_s or math.inf, 5 * settings.election_timeout_s)
-                if needed or early or SILENT not in (one.attributes or {}):
+                if needed or early or not Description.of_change(one).is_silent:
                     violated(
                         "removed for a reason",
                         f"{one.node_id} was incorrectly removed after {silent_s:.1f} s without contact:"
@@ -217,7 +217,7 @@ class VoterChecks(Checks):
         if request.forced:
             self._demoted.update(process.oracle.nodes[node_id] for node_id in named)
             self._world.counts["voters that demoted themselves"] += 1
-            if not all(LEARNER in after.members[node_id].attributes for node_id in named):
+            if any(Description.of(after.members[node_id]).may_vote for node_id in named):
                 violated("graceful shutdown", f"{min(named)} gave up its vote, but any leader could promote it again")
         elif after.voters != before.voters:
             self._check_quorum(process, leader, after, is_requested=True)
@@ -246,7 +246,7 @@ class VoterChecks(Checks):
     def _check_promotions(self, process: Process, leader: ObservedNode, promoted: frozenset[str]) -> None:
         for node_id in sorted(promoted):
             self._world.counts["learners promoted"] += 1
-            marked = LEARNER in leader.raft.membership.members[node_id].attributes
+            marked = not Description.of(leader.raft.membership.members[node_id]).may_vote
             if marked or "." in node_id or process.oracle.nodes.get(node_id) in self._demoted:
                 violated("voter selection", f"{node_id} was promoted, but is a permanent learner or is shutting down")
         before, timeout_s = leader.raft.membership, leader.driver.settings.election_timeout_s
