@@ -11,7 +11,8 @@ cluster needs six proxies. :class:`RoutedTransport` makes each peer dial the oth
         proxy.forward = Faults(drop=True)                      # bytes from "a" no longer reach "b"
 
 The proxy guarantees three things. Faults apply immediately, to both open and new connections. Bytes arrive in order and
-exactly once, or else the connection is closed. Memory use stays bounded under every fault.
+exactly once, or else the connection is closed, unless you change them with :attr:`TcpProxy.intercept`. Memory use stays
+bounded under every fault.
 
 A peer's own frames travel ``forward`` through its proxies, while responses and any snapshots that the peer requested
 travel ``backward``. To cut one direction between two peers completely, drop ``forward`` in the sender's proxy and
@@ -27,7 +28,7 @@ import socket as stdlib_socket
 import ssl
 import struct
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, Literal
 
 import trio
@@ -56,6 +57,9 @@ CONNECTIONS_MAX: Final = 256
 connections would pile up during a fault, because the fault prevents the proxy from noticing that they were closed."""
 
 type Welcome = Literal["serve", "hold", "refuse"]
+
+type Filter = Callable[[bytes], bytes | None]
+type Intercept = Callable[[], tuple[Filter, Filter]]
 
 _RESET: Final = struct.pack("HH" if sys.platform == "win32" else "ii", 1, 0)
 """SO_LINGER with a zero timeout, which makes close() send RST and discard unsent data."""
@@ -193,6 +197,7 @@ class TcpProxy:
         self._listener: trio.SocketListener | None = None
         self._pairs: collections.OrderedDict[_ConnectionPair, None] = collections.OrderedDict()
         self._counts: collections.Counter[str] = collections.Counter()
+        self._intercept: Intercept | None = None
 
     @property
     def address(self) -> str:
@@ -254,6 +259,21 @@ class TcpProxy:
             self._listener = self._listen()
         self._welcome_changed.unpark_all()
         self._reset_gaps()
+
+    @property
+    def intercept(self) -> Intercept | None:
+        """A function that lets you record or alter traffic, or None. Changing it affects only new connections.
+
+        It is called for each connection, and returns two filters, for the forward and the backward direction. A filter
+        is called with each chunk that the proxy reads, before any faults apply. It returns the bytes to forward, which
+        may be empty, or None to end the stream as if the sender had closed it. Chunk boundaries are arbitrary. An
+        exception in any of these functions propagates from :meth:`run`.
+        """
+        return self._intercept
+
+    @intercept.setter
+    def intercept(self, intercept: Intercept | None) -> None:
+        self._intercept = intercept
 
     def heal(self) -> None:
         """Clear all faults. Connections that lost data are reset, and the others continue."""
@@ -389,27 +409,33 @@ class TcpProxy:
             return
         pair.streams.append(target)
         forward, backward = self._directions
+        filters = (bytes, bytes) if self._intercept is None else self._intercept()
         async with trio.open_nursery() as nursery:
-            for direction, opposite, source, sink in (
-                (forward, backward, dialer, target),
-                (backward, forward, target, dialer),
+            for direction, opposite, source, sink, edit in (
+                (forward, backward, dialer, target, filters[0]),
+                (backward, forward, target, dialer, filters[1]),
             ):
                 send, receive = trio.open_memory_channel[tuple[float, bytes | None]](CHUNKS_MAX)
-                nursery.start_soon(self._read, source, send)
+                nursery.start_soon(self._read, source, edit, send)
                 nursery.start_soon(self._write, pair, direction, opposite, receive, sink)
 
     @staticmethod
-    async def _read(source: trio.SocketStream, send: trio.MemorySendChannel[tuple[float, bytes | None]]) -> None:
+    async def _read(
+        source: trio.SocketStream, edit: Filter, send: trio.MemorySendChannel[tuple[float, bytes | None]]
+    ) -> None:
         """Queue each chunk with its arrival time. b"" marks the end of the stream, and None a broken connection."""
-        data: bytes | None = None
         async with send:
-            while data is None or data:
+            while True:
                 try:
                     data = bytes(await source.receive_some(CHUNK_BYTES))
                 except trio.BrokenResourceError, trio.ClosedResourceError:
                     await send.send((trio.current_time(), None))
                     return
-                await send.send((trio.current_time(), data))
+                if not data or (edited := edit(data)) is None:
+                    await send.send((trio.current_time(), b""))
+                    return
+                if edited:
+                    await send.send((trio.current_time(), edited))
 
     @staticmethod
     async def _write(
