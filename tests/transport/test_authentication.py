@@ -4,27 +4,23 @@ import contextlib
 import dataclasses
 import hashlib
 import hmac
-from collections.abc import Callable
 from typing import Any
 
 import cbor2
 import pytest
+from handshakes import SECRET, A, B, Secret, accepter, bodies, carry, changed, dialer, fields_of
 from hypothesis import given
 from hypothesis import strategies as st
 
 from replikv.errors import ConfigurationError
 from replikv.transport.authentication import (
-    MAC_BYTES,
     SECRET_BYTES_MIN,
     SECRETS_MAX,
     Label,
-    MacFrameDecoder,
-    MacFrameEncoder,
     SharedSecret,
     tag,
     transcript_of,
 )
-from replikv.transport.base import Hello
 from replikv.transport.handshake import (
     CALL,
     CHANNEL,
@@ -35,70 +31,21 @@ from replikv.transport.handshake import (
     Initiator,
     Responder,
 )
-from replikv.transport.wire import FrameDecoder, ProtocolError, encode_frames
+from replikv.transport.wire import ProtocolError
 
-SECRET = "correct horse battery staple"
 OLD, NEW, OTHER = (
     "old secret of 32 bytes or so ...",
     b"\xff new secret of some 32 bytes",
     "another secret of so many bytes",
 )
-A = Hello(cluster_id="c", node_id="a", incarnation="i-a", bound_index=3, address="10.0.0.1:7001")
-B = dataclasses.replace(A, node_id="b", incarnation="i-b", address="10.0.0.2:7001")
-
-Secret = Any
 
 
-def dialer(
-    secret: Secret = SECRET,
-    hello: Hello = A,
-    purpose: str = FRAMES,
-    admit: Callable[[Hello], str | None] = lambda hello: None,
-) -> Initiator:
-    return Initiator(hello, purpose, admit, None if secret is None else SharedSecret(secret))
-
-
-def accepter(
-    secret: Secret = SECRET,
-    hello: Hello = B,
-    admit: Callable[[Hello, str], str | None] = lambda hello, purpose: None,
-) -> Responder:
-    return Responder(hello, admit, None if secret is None else SharedSecret(secret))
+def key_of(side: Handshake) -> bytes:
+    return side.derive_key(Label.PRE_SHARED_KEY)
 
 
 def never(*_: object) -> str | None:
     raise AssertionError("asked to admit one that has not proved itself")
-
-
-def bodies(outgoing: bytes) -> list[bytes]:
-    return FrameDecoder(HANDSHAKE_BYTES_MAX).feed(outgoing)
-
-
-def fields_of(body: bytes) -> dict[str, Any]:
-    fields: dict[str, Any] = cbor2.loads(body[len(MAGIC) :])
-    return fields
-
-
-def changed(body: bytes, **fields: Any) -> bytes:
-    return MAGIC + cbor2.dumps({**fields_of(body), **fields}, canonical=True)
-
-
-def carry(
-    one: Handshake, other: Handshake, between: Callable[[int, bytes], bytes] = lambda number, body: body
-) -> list[bytes]:
-    """Carry frames between the two sides, through an attacker if there is one, until both are silent. Returns the
-    frames.
-    """
-    sent: list[bytes] = []
-    queue = [(other, one, body) for body in bodies(one.start())]
-    while queue:
-        to, sender, body = queue.pop(0)
-        if to.established or to.refusal is not None:
-            continue
-        body = between(len(sent), body)
-        sent.append(body)
-        queue += [(sender, to, answer) for answer in bodies(to.receive(body))]
-    return sent
 
 
 # -- admission ---------------------------------------------------------------------------------------------------------
@@ -107,15 +54,13 @@ def carry(
 @pytest.mark.parametrize("purpose", [FRAMES, CHANNEL, CALL])
 @pytest.mark.parametrize("secret", [SECRET, SECRET.encode(), [SECRET], b"\x00" * 16, "ü" * 100])
 def test_the_same_secret_authenticates_both_sides(secret: Secret, purpose: str) -> None:
-    """For every purpose, both sides authenticate each other and derive the same two keys, one for each direction."""
+    """For every purpose, both sides authenticate each other and derive the same key, which is never sent."""
     one, other = dialer(secret, purpose=purpose), accepter(secret)
     sent = carry(one, other)
     assert ["hello", "challenge", "proof", "proof", "proof"] == [fields_of(body)["kind"] for body in sent]
     assert (True, True) == (one.established, other.established)
-    assert one.keys is not None
-    assert other.keys == one.keys[::-1]
-    assert one.keys[0] != one.keys[1]
-    assert not any(key in b"".join(sent) for key in one.keys)
+    assert key_of(one) == key_of(other)
+    assert key_of(one) not in b"".join(sent)
 
 
 @pytest.mark.parametrize("purpose", [FRAMES, CHANNEL, CALL])
@@ -143,8 +88,7 @@ def test_peers_with_any_secret_in_common_authenticate_each_other(ours: Secret, t
     """This allows rotation: a peer with both the new and the old secret accepts peers that have either one."""
     one, other = dialer(ours), accepter(theirs)
     carry(one, other)
-    assert one.keys is not None
-    assert other.keys == one.keys[::-1]
+    assert key_of(one) == key_of(other)
 
 
 FOUR = [f"{SECRET} {number}" for number in range(SECRETS_MAX)]
@@ -165,8 +109,7 @@ FOUR = [f"{SECRET} {number}" for number in range(SECRETS_MAX)]
 def test_a_trailing_line_ending_makes_no_difference(ours: Secret, theirs: Secret) -> None:
     for one, other in ((dialer(ours), accepter(theirs)), (dialer(theirs), accepter(ours))):
         carry(one, other)
-        assert one.keys is not None
-        assert other.keys == one.keys[::-1]
+        assert key_of(one) == key_of(other)
 
 
 def test_ignoring_line_endings_never_leaves_a_secret_that_is_too_short() -> None:
@@ -275,8 +218,7 @@ def test_handshakes_never_repeat_a_nonce_proof_or_key() -> None:
         one, other = dialer(), accepter()
         for body in carry(one, other):
             seen += [value for value in fields_of(body).values() if type(value) is bytes]
-        assert one.keys is not None
-        seen += one.keys
+        seen.append(key_of(one))
     assert len(seen) == len(set(seen))
 
 
@@ -287,7 +229,7 @@ def test_replay_to_the_responder_fails() -> None:
     victim = accepter(admit=never)
     victim.receive(hello)
     victim.receive(proof)
-    assert (True, True, None) == (victim.declined, victim.unauthenticated, victim.keys)
+    assert (True, True, False) == (victim.declined, victim.unauthenticated, victim.established)
 
 
 def test_replay_to_the_dialer_fails() -> None:
@@ -333,7 +275,7 @@ def test_the_responder_refuses_a_tag_with_another_label(label: Label) -> None:
     challenge, _ = bodies(victim.receive(hello))
     made = tag(SECRET.encode(), label, transcript_of(hello, challenge))
     victim.receive(MAGIC + cbor2.dumps({"kind": "proof", "proof": made}))
-    assert (True, True, None) == (victim.declined, victim.unauthenticated, victim.keys)
+    assert (True, True, False) == (victim.declined, victim.unauthenticated, victim.established)
 
 
 @pytest.mark.parametrize(
@@ -360,14 +302,16 @@ def test_too_many_proofs_are_refused() -> None:
     assert ours.shared(transcript, junk * SECRETS_MAX + good) is None
 
 
-def test_proofs_and_macs_match_the_documented_format() -> None:
+@pytest.mark.parametrize("binding", [b"", b"local"])
+def test_proofs_and_the_key_match_the_documented_format(binding: bytes) -> None:
     """The expected bytes follow ``docs/format.md``, and are computed independently. Any difference would break the
     protocol.
     """
-    one, other = dialer(), accepter()
+    one = Initiator(A, FRAMES, lambda _: None, SharedSecret(SECRET), binding=binding)
+    other = Responder(B, lambda *_: None, SharedSecret(SECRET), binding=binding)
     hello, challenge, proofs, proof, admitted = carry(one, other)
-    lengths = [len(body).to_bytes(4, "big") for body in (hello, challenge)]
-    transcript = hashlib.sha256(lengths[0] + hello + lengths[1] + challenge).digest()
+    parts = [len(part).to_bytes(4, "big") + part for part in (hello, challenge, binding) if part]
+    transcript = hashlib.sha256(b"".join(parts)).digest()
 
     def made(label: bytes) -> bytes:
         return hmac.digest(SECRET.encode(), b"replikv 1 " + label + b"\0" + transcript, "sha256")
@@ -375,13 +319,16 @@ def test_proofs_and_macs_match_the_documented_format() -> None:
     assert [made(b"responder"), made(b"dialer"), made(b"admitted")] == [
         fields_of(body)["proof"] for body in (proofs, proof, admitted)
     ]
-    assert (made(b"frames of dialer"), made(b"frames of responder")) == one.keys
-    key = made(b"frames of dialer")
-    sealed = [
-        frame + hmac.digest(key, number.to_bytes(8, "big") + frame, "sha256")[:16]
-        for number, frame in enumerate([b"", b"frame"])
-    ]
-    assert encode_frames(sealed) == MacFrameEncoder(key).encode([b"", b"frame"])
+    assert made(b"pre-shared key") == key_of(one)
+
+
+@pytest.mark.parametrize(("ours", "theirs"), [(b"tls 1", b"tls 2"), (b"local", b""), (b"", b"local"), (b"", b"tls 1")])
+def test_a_proof_is_invalid_with_another_channel_binding(ours: bytes, theirs: bytes) -> None:
+    """Otherwise, a relay could connect a side that skips encryption to the open network."""
+    one = Initiator(A, FRAMES, never, SharedSecret(SECRET), binding=ours)
+    other = Responder(B, never, SharedSecret(SECRET), binding=theirs)
+    carry(one, other)
+    assert (False, False) == (one.established, other.established)
 
 
 @dataclasses.dataclass
@@ -397,9 +344,7 @@ class Comparisons:
 
 
 def test_tags_are_compared_in_constant_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Proofs and frame MACs are compared with ``compare_digest``, and a match does not skip the remaining
-    candidates.
-    """
+    """Proofs are compared with ``compare_digest``, and a match does not skip the remaining candidates."""
     compare = Comparisons()
     monkeypatch.setattr(hmac, "compare_digest", compare)
     ours, transcript = SharedSecret(OLD), bytes(32)
@@ -408,19 +353,15 @@ def test_tags_are_compared_in_constant_time(monkeypatch: pytest.MonkeyPatch) -> 
     assert 3 == len(compare.made)
     proof = tag(OLD.encode(), Label.DIALER, transcript)
     assert OLD.encode() == ours.known(Label.DIALER, transcript, proof)
-    sealed = MacFrameEncoder(KEY).encode([b"frame"])
-    assert [b"frame"] == MacFrameDecoder(40, KEY).feed(sealed)
-    assert 5 == len(compare.made)
+    assert 4 == len(compare.made)
 
     compare.equal = False
     assert ours.shared(transcript, several) is None
     assert ours.known(Label.DIALER, transcript, proof) is None
-    with pytest.raises(ProtocolError, match="MAC is invalid"):
-        MacFrameDecoder(40, KEY).feed(sealed)
 
 
 CHANGES: list[dict[str, Any]] = [
-    {"protocol_max": 2},
+    {"protocol_max": 1},
     {"protocol_min": 0},
     {"cluster_id": "other"},
     {"incarnation": "other"},
@@ -506,80 +447,3 @@ def test_random_bytes_never_authenticate(pieces: list[bytes]) -> None:
             with pytest.raises(ProtocolError):
                 side.receive(MAGIC + piece)
         assert not side.established
-
-
-# -- sealed frames -----------------------------------------------------------------------------------------------------
-
-KEY = bytes(range(32))
-
-
-@given(
-    frames=st.lists(st.binary(max_size=40), max_size=8),
-    cuts=st.lists(st.integers(min_value=1, max_value=30), min_size=1, max_size=20),
-)
-def test_authenticated_frames_decode_however_the_stream_is_split(frames: list[bytes], cuts: list[int]) -> None:
-    """The MAC adds 16 bytes to each frame."""
-    sealer, decoder, decoded, turn = MacFrameEncoder(KEY), MacFrameDecoder(40, KEY), list[bytes](), 0
-    stream = b"".join(sealer.encode([frame]) for frame in frames[:4]) + sealer.encode(frames[4:])
-    assert len(encode_frames(frames)) + MAC_BYTES * len(frames) == len(stream)
-    while stream:
-        size = cuts[turn % len(cuts)]
-        decoded += decoder.feed(stream[:size])
-        stream, turn = stream[size:], turn + 1
-    assert frames == decoded
-
-
-@given(
-    frames=st.lists(st.binary(max_size=20), min_size=1, max_size=4),
-    position=st.integers(0, 200),
-    flip=st.integers(1, 255),
-)
-def test_no_frame_is_accepted_from_a_tampered_byte_onwards(frames: list[bytes], position: int, flip: int) -> None:
-    """The byte may be in a header, a payload or a MAC."""
-    stream = bytearray(MacFrameEncoder(KEY).encode(frames))
-    position %= len(stream)
-    stream[position] ^= flip
-    decoder, decoded = MacFrameDecoder(40, KEY), list[bytes]()
-    with contextlib.suppress(ProtocolError):
-        for byte in stream:
-            decoded += decoder.feed(bytes([byte]))
-    assert decoded == frames[: len(decoded)]
-    assert len(decoded) < len(frames)
-
-
-@pytest.mark.parametrize(
-    "order", [[0, 0], [1], [0, 2], [1, 0], [0, 1, 2, 1]], ids=["repeated", "first lost", "lost", "moved", "old"]
-)
-def test_replayed_dropped_and_reordered_frames_are_detected(order: list[int]) -> None:
-    """A frame is valid only at its position in its connection."""
-    sealer, decoder = MacFrameEncoder(KEY), MacFrameDecoder(40, KEY)
-    sealed = [sealer.encode([b"same"]) for _ in range(3)]
-    with pytest.raises(ProtocolError, match="MAC is invalid"):
-        decoder.feed(b"".join(sealed[number] for number in order))
-
-
-def test_a_frame_is_valid_only_in_its_own_direction() -> None:
-    one, other = dialer(), accepter()
-    carry(one, other)
-    assert one.keys is not None
-    (ours, theirs) = one.keys
-    assert [b"frame"] == MacFrameDecoder(40, ours).feed(MacFrameEncoder(ours).encode([b"frame"]))
-    with pytest.raises(ProtocolError, match="MAC is invalid"):
-        MacFrameDecoder(40, theirs).feed(MacFrameEncoder(ours).encode([b"frame"]))
-
-
-@pytest.mark.parametrize(("length", "allowed"), [(0, True), (40, True), (41, False)])
-def test_the_frame_limit_excludes_the_mac(length: int, allowed: bool) -> None:
-    stream, decoder = MacFrameEncoder(KEY).encode([bytes(length)]), MacFrameDecoder(40, KEY)
-    if allowed:
-        assert [bytes(length)] == decoder.feed(stream)
-        return
-    with pytest.raises(ProtocolError, match="the limit is 56"):
-        decoder.feed(stream[:4])
-
-
-def test_a_frame_too_short_for_a_mac_is_refused() -> None:
-    """This includes an empty frame."""
-    for frame in (b"", b"x" * 15):
-        with pytest.raises(ProtocolError, match="MAC is invalid"):
-            MacFrameDecoder(40, KEY).feed(encode_frames([frame]))

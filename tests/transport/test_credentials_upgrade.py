@@ -6,13 +6,18 @@ from pathlib import Path
 
 import pytest
 import trio
+from certificates import contexts
 from support.mixed_releases import SETTINGS, release
 from support.releases import LATEST
 from support.tiers import long
+from wiretap import MARKER, serving, tapped, use_every_purpose
 
 import replikv
 from replikv.cluster import environment
 from replikv.demo.ports import HOST, free_ports
+from replikv.transport.handshake import Handshake
+from replikv.transport.tcp import unencrypted_notices
+from replikv.transport.version1.frame_macs import frame_keys
 from replikv.transport.wire import FrameDecoder
 
 pytestmark = pytest.mark.slow
@@ -45,7 +50,10 @@ def connect(dialer, dialer_secret, responder, responder_secret) -> bool:
     while data and receiver.refusal is None:
         data = b"".join(receiver.receive(body) for body in FrameDecoder(4096).feed(data))
         sender, receiver = receiver, sender
-    return sender.keys is not None and sender.keys[::-1] == receiver.keys
+    if not (sender.established and receiver.established):
+        return False
+    ours, theirs = (sender, receiver) if isinstance(sender, Handshake) else (receiver, sender)
+    return frame_keys(ours)[::-1] == theirs.keys
 
 
 FOUR = [f"{SECRET} {number}\r\n" for number in range(4)]
@@ -69,6 +77,19 @@ FOUR = [f"{SECRET} {number}\r\n" for number in range(4)]
 def test_the_previous_release_connects_in_both_directions_with_a_secret_that_has_a_line_ending(old, new):
     assert connect(release(LATEST), old, replikv, new)
     assert connect(replikv, new, release(LATEST), old)
+
+
+@pytest.mark.parametrize("tls", [False, True], ids=["secret", "secret and certificates"])
+async def test_a_transport_of_the_previous_release_connects_in_both_directions(tls):
+    """It cannot encrypt without certificates, and the current transport then reports that."""
+    credentials = {"secret": SECRET, "tls": contexts() if tls else None}
+    async with serving("new", **credentials) as new, serving("old", package=release(LATEST), **credentials) as old:
+        for dialer, responder in ((new, old), (old, new)):
+            async with tapped(responder.address) as tap:
+                await use_every_purpose(dialer, responder, tap.address)
+                assert (not tls) == tap.saw(MARKER)
+                names = [notice.split()[2] for notice in unencrypted_notices(new.transport)]
+                assert ([] if tls else ["old"]) == names
 
 
 OPEN, BOTH, CLOSED = {"no_auth": True}, {"no_auth": True, "secret": SECRET}, {"secret": SECRET}

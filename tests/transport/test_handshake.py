@@ -37,7 +37,7 @@ B = dataclasses.replace(A, node_id="b", incarnation="i-b", address="[::1]:7001",
 FIELDS: dict[str, Any] = {
     "kind": "hello",
     "protocol_min": 1,
-    "protocol_max": 1,
+    "protocol_max": 2,
     "cluster_id": "c",
     "node_id": "a",
     "incarnation": "i-a",
@@ -95,7 +95,7 @@ def test_a_handshake_exchanges_hellos_purpose_and_version_in_four_frames() -> No
     assert (True, True) == (dialer.established, accepter.established)
     assert (B, A) == (dialer.theirs, accepter.theirs)
     assert [(A, CHANNEL)] == asked
-    assert (1, 1, CHANNEL) == (dialer.version, accepter.version, accepter.purpose)
+    assert (2, 2, CHANNEL) == (dialer.version, accepter.version, accepter.purpose)
 
 
 @pytest.mark.parametrize(
@@ -196,7 +196,7 @@ def test_unknown_fields_and_attributes_are_tolerated() -> None:
         ({"bound_index": -1}, "negative"),
         ({"bound_index": True}, "'bound_index' field of a handshake frame is not of type int"),
         ({"bound_index": 1.0}, "'bound_index' field of a handshake frame is not of type int"),
-        ({"protocol_min": 2}, "2 to 1"),
+        ({"protocol_min": 3}, "3 to 2"),
         ({"attributes": {"a": 1}}, "not strings"),
         ({"attributes": {b"a": "1"}}, "not strings"),
         ({"attributes": ["a"]}, "'attributes' field of a handshake frame is not of type dict"),

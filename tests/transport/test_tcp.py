@@ -139,7 +139,7 @@ async def test_a_peer_without_a_common_version_is_refused() -> None:
     """The reason includes both version ranges."""
     async with serving() as (_, receiver, address), await dial(address) as stream:
         future = dataclasses.replace(STRANGER, protocol_min=8, protocol_max=9)
-        with pytest.raises(RefusedError, match=r"1 to 1.*8 to 9"):
+        with pytest.raises(RefusedError, match=r"1 to 2.*8 to 9"):
             await Connection(stream).do_handshake(Initiator(future, FRAMES, lambda hello: None))
         assert [] == receiver.hellos
 
@@ -491,7 +491,7 @@ async def test_a_call_without_a_common_protocol_version_fails() -> None:
     """It raises OSError with the responder's reason."""
     async with serving() as (transport, receiver, address):
         future = dataclasses.replace(STRANGER, protocol_min=8, protocol_max=9)
-        with pytest.raises(OSError, match=f"cannot connect to {address}: .*1 to 1.*8 to 9"):
+        with pytest.raises(OSError, match=f"cannot connect to {address}: .*1 to 2.*8 to 9"):
             await transport.call(address, future, SETTINGS)
         assert [] == receiver.strangers
 

@@ -20,7 +20,7 @@ from replikv.errors import AuthenticationError, ConfigurationError
 from replikv.settings import Settings
 from replikv.testing.transport_suite.fixture import RecordingReceiver
 from replikv.transport.addresses import parse_address
-from replikv.transport.authentication import MacFrameEncoder, SharedSecret
+from replikv.transport.authentication import SharedSecret
 from replikv.transport.connection import Connection, ConnectionLostError
 from replikv.transport.handshake import CALL, CHANNEL, FRAMES, Initiator
 from replikv.transport.tcp import HANDSHAKES_MAX, TcpTransport
@@ -473,52 +473,6 @@ async def test_tampered_frames_close_the_connection(change: Any, credentials: di
         assert sum(frame == b"evil" * 100 for _, frame in other.frames) <= (change is twice)
 
 
-@contextlib.asynccontextmanager
-async def dialed_by_hand(
-    address: str, purpose: str, tls: bool
-) -> AsyncIterator[tuple[Connection, MacFrameEncoder, Any]]:
-    """A raw connection after its handshake, with functions that seal frames by the format and encrypt them for TLS."""
-    stream = await trio.open_tcp_stream(*parse_address(address))
-    async with Connection(stream) as connection:
-        session = TlsContexts(contexts("stranger"), names=False).dial("127.0.0.1") if tls else None
-        if session is not None:
-            await connection.start_tls(session)
-        handshake = Initiator(STRANGER, purpose, lambda theirs: None, SharedSecret(SECRET))
-        await connection.do_handshake(handshake)
-        assert handshake.keys is not None
-        yield (
-            connection,
-            MacFrameEncoder(handshake.keys[0]),
-            (lambda data: data) if session is None else session.encrypt,
-        )
-
-
-@pytest.mark.parametrize("tls", [False, True], ids=["secret", "both"])
-@pytest.mark.parametrize("purpose", [FRAMES, CHANNEL, CALL])
-async def test_every_kind_of_connection_authenticates_its_frames(purpose: str, tls: bool) -> None:
-    """Modified and replayed frames are rejected, both with and without TLS."""
-    credentials: dict[str, Any] = {"secret": SECRET} | ({"tls": contexts("a")} if tls else {})
-    async with serving("a", **credentials) as (_, receiver, address):
-        hear, heard = trio.open_memory_channel[bytes](10)
-
-        async def listen(_who: Any, channel: Any) -> None:
-            while True:
-                hear.send_nowait(await channel.receive())
-
-        receiver.serve = receiver.serve_call = listen
-        receiver.on_frame = lambda _node_id, frame: hear.send_nowait(frame)
-        for spoil in (flip, twice):
-            async with dialed_by_hand(address, purpose, tls) as (connection, sealer, encrypt):
-                await connection.send(encrypt(sealer.encode([b"one", b"two"])))
-                assert [b"one", b"two"] == [await heard.receive(), await heard.receive()]
-                await connection.send(encrypt(spoil(sealer.encode([b"three"]))))
-                with contextlib.suppress(ConnectionLostError):
-                    assert b"" == await connection.receive()
-            assert heard.statistics().current_buffer_used <= (
-                spoil is twice
-            )  # the first of the two repeated frames is valid
-
-
 async def test_a_truncated_channel_differs_from_a_closed_one() -> None:
     """With TLS, an attacker cannot make a truncated channel look complete."""
     async with (
@@ -615,13 +569,13 @@ async def test_54_a_dead_connection_is_not_used_again() -> None:
     then closed.
     """
     async with serving("a", secret=SECRET) as (_, receiver, address), contextlib.AsyncExitStack() as stack:
-        streams = []
+        connections = []
         for number in range(3):
             stream = await stack.enter_async_context(await trio.open_tcp_stream(*parse_address(address)))
-            streams.append(stream)
-            connection = Connection(stream)
+            connections.append(connection := Connection(stream))
             await connection.do_handshake(Initiator(STRANGER, FRAMES, lambda theirs: None, SharedSecret(SECRET)))
             await stream.send_all(connection.encode([b"%d" % number]))
             await receiver.wait_frames(number + 1)
-        for stream in streams[:2]:
-            assert b"" == await wait_closed(stream)
+        for connection in connections[:2]:
+            with pytest.raises(ConnectionLostError):
+                await connection.receive()
