@@ -10,7 +10,7 @@ import enum
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, cast
+from typing import Any
 
 from replikv.errors import InternalError
 
@@ -29,14 +29,13 @@ class MemberRecord:
     """The index of the log entry that recorded the incarnation. A higher index means a newer incarnation."""
     attributes: Mapping[str, str] = dataclasses.field(default_factory=dict)
     """Additional self-reported metadata, such as the member's zone and software version."""
-    # The cached result of parsed(), which a leader needs for every member at every tick.
-    _parsed: object = dataclasses.field(default=None, init=False, repr=False, compare=False)
+    parsed: Any = dataclasses.field(default=None, init=False, repr=False, compare=False)
+    """The result of :meth:`parse`, or None. It is kept because a leader needs it for every member at every tick."""
 
-    def parsed[T](self, parse: Callable[[Mapping[str, str]], T]) -> T:
-        """Return ``parse(attributes)``. The result is cached, so every caller must pass the same function."""
-        if self._parsed is None:
-            object.__setattr__(self, "_parsed", parse(self.attributes))
-        return cast("T", self._parsed)
+    def parse[T](self, parser: Callable[[Mapping[str, str]], T]) -> T:
+        """Return ``parser(attributes)``, and keep the result in :attr:`parsed`."""
+        object.__setattr__(self, "parsed", result := parser(self.attributes))
+        return result
 
 
 @dataclass(frozen=True, slots=True)

@@ -362,7 +362,7 @@ class Description:
     @staticmethod
     def of(record: MemberRecord) -> Description:
         """Return what the membership says about a member. Each record is decoded only once."""
-        return record.parsed(Description.decode)
+        return record.parsed or record.parse(Description.decode)
 
     @staticmethod
     def of_change(change: MemberChange) -> Description:
