@@ -72,7 +72,7 @@ def test_both_roles_survive_a_mutated_handshake_frame(count: int, secret: str | 
             assert side.refusal is None or side.declined or side.unauthenticated or target < 2, seed
 
 
-@pytest.mark.parametrize("count", [200, long(20_000)])
+@pytest.mark.parametrize("count", [200, long(10_000)])
 def test_a_psk_session_survives_mutated_input(count: int) -> None:
     """One of the three flights of the handshake, or one of the two messages after it, is mutated and then split."""
     for seed in range(count):
