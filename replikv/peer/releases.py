@@ -1,14 +1,15 @@
 """Which releases may be members of one cluster: this one, the previous one, and later ones that accept this one.
 
 A leader enables command version 5 without waiting for anyone (``cluster_settings.py``), which would stop some older
-peers. They are refused instead, in a way that only makes them wait: the refusal has no code, and a join is denied
-with ``Denial.LATER``.
+peers. They are refused instead, in a way that only makes them wait: the code is ``Refused.OTHER``, and a join is
+denied with ``Denial.LATER``.
 """
 
 import re
 from typing import Final
 
 from replikv.peer.membership.description import Description
+from replikv.transport.refusals import Refusal, Refused
 
 __all__ = ["OLDEST_RELEASE", "is_supported", "release_refusal"]
 
@@ -27,14 +28,15 @@ def is_supported(version: str) -> bool:
     return _numbers(version) >= _numbers(OLDEST_RELEASE)
 
 
-def release_refusal(node_id: str, description: Description) -> str | None:
+def release_refusal(node_id: str, description: Description) -> Refusal | None:
     """Return why the peer with this description is too old, or None if it is not."""
     version = description.release
     if is_supported(version):
         return None
     release = ".".join(map(str, _numbers(version))) or "of an unknown version"
-    return (
+    return Refusal(
+        Refused.OTHER,
         f"unsupported release: {node_id!r} runs replikv {release}, but the oldest supported is {OLDEST_RELEASE}; either"
         f" bring every member to {OLDEST_RELEASE} before you upgrade further, or stop all members that have a disk and"
-        " start them with the new release"
+        " start them with the new release",
     )

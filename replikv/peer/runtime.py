@@ -45,7 +45,7 @@ from replikv.raft.roles import Role
 from replikv.settings import Settings
 from replikv.storage.base import Identity, Storage, StorageFullError
 from replikv.transport.base import Channel, Hello, Transport
-from replikv.transport.refusals import Refused, code_of
+from replikv.transport.refusals import Refusal, Refused
 
 __all__ = ["Runtime", "core_config"]
 
@@ -89,13 +89,13 @@ class Runtime:
         """The last committed entry once the runtime has stopped, unless its data is outdated."""
         self.restoring: RestoreProgress | None = None
         """The progress of restoring the replica from disk, or None when no restore is running."""
-        self.refusals: dict[str, str] = {}
+        self.refusals: dict[str, Refusal] = {}
         """The reason that each node gave when it last refused this peer's connection."""
         self.disconnects: Counter[str] = Counter()
         """The number of times that each node has disconnected since that node's log last grew. The health tracker
         resets the counts."""
         # Maps each member that this peer has refused to the time of the last refusal and the reason.
-        self._declined: dict[str, tuple[float, str]] = {}
+        self._declined: dict[str, tuple[float, Refusal]] = {}
         self._transport = transport
         self._release_leases = release_leases
         self._reports_full_disk = False
@@ -235,32 +235,32 @@ class Runtime:
             while node.raft.leader in (NO_NODE, self.identity.node_id) and self.running:
                 await driver.leader_changed.wait()
 
-    def rejections(self) -> dict[str, str]:
+    def rejections(self) -> dict[str, Refusal]:
         """Map node ids to the reason why this peer refuses them.
 
         The refused process is either the member itself or another process that answers at the member's address.
         """
         recent_since = trio.current_time() - RECENT_S
         return {
-            **self._transport.objections(),
+            **{node_id: Refusal.from_wire(reason) for node_id, reason in self._transport.objections().items()},
             **{
-                node_id: reason
-                for node_id, (refused_at, reason) in self._declined.items()
+                node_id: refusal
+                for node_id, (refused_at, refusal) in self._declined.items()
                 if node_id in self.admission.membership.ids
                 and (refused_at > recent_since or not self.address_book.connected(node_id))
             },
         }
 
-    def record_admission(self, hello: Hello, reason: str | None) -> None:
-        """Record that a node was refused for the given reason, or was admitted if the reason is None."""
+    def record_admission(self, hello: Hello, refusal: Refusal | None) -> None:
+        """Record that a node was refused, or was admitted if ``refusal`` is None."""
         node_id, member = hello.node_id, self.admission.membership.members.get(hello.node_id)
         self._declined.pop(node_id, None)
-        if reason is None or member is None:
+        if refusal is None or member is None:
             return
         # An empty peer derives a cluster id from its arguments, which is not the id of a recovered or restored cluster.
-        if code_of(reason) is Refused.CLUSTER and Description.of_hello(hello).is_empty and member.incarnation:
-            reason = f"{Refused.INCARNATION}: {node_id!r} had data, but has restarted without it"
-        self._declined[node_id] = trio.current_time(), reason
+        if refusal.code is Refused.CLUSTER and Description.of_hello(hello).is_empty and member.incarnation:
+            refusal = Refusal(Refused.INCARNATION, f"{node_id!r} had data, but has restarted without it")
+        self._declined[node_id] = trio.current_time(), refusal
 
     @property
     def unused(self) -> bool:

@@ -12,10 +12,22 @@ import json
 from collections.abc import Mapping
 from typing import Final
 
-__all__ = ["PACKED", "downgrade", "upgrade", "zone_attributes"]
+from replikv.peer.network.protocol import LeaseRequests, LeaseResponses, encode_lease_requests
+
+__all__ = ["PACKED", "STOPPING", "downgrade", "is_stopping", "upgrade", "zone_attributes"]
 
 PACKED: Final = frozenset({"catching-up", "stranded", "rejoins"})
 """The attributes that have several meanings in version 1. They are never recorded."""
+
+_RENEWAL_OF_LEASE_0: Final = (0, True)
+
+STOPPING: Final = encode_lease_requests(LeaseRequests(0, (_RENEWAL_OF_LEASE_0,)))
+"""The frame that stands for a ``Stopping`` message. Nothing waits for the response to it."""
+
+
+def is_stopping(content: LeaseRequests | LeaseResponses) -> bool:
+    """Return whether a lease message includes a notice that its sender is shutting down."""
+    return isinstance(content, LeaseRequests) and _RENEWAL_OF_LEASE_0 in content.items
 
 
 def zone_attributes(zone: str) -> Mapping[str, str]:

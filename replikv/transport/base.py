@@ -40,7 +40,7 @@ class Hello:
     protocol_min: int = PROTOCOL_MIN
     protocol_max: int = PROTOCOL_MAX
     attributes: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    """Extension data for later releases. A receiver ignores attributes that it does not recognize."""
+    """The sender's description of itself. Pass on every attribute unchanged."""
 
 
 class Channel(abc.ABC):
@@ -79,7 +79,10 @@ class Receiver(Protocol):
         ...
 
     def admit(self, hello: Hello) -> str | None:
-        """Decide whether to accept a connection. Return None to accept it, or a reason to reject it."""
+        """Decide whether to accept a connection. Return None to accept it, or a reason to reject it.
+
+        The start of the reason encodes its cause, so pass it on without adding anything in front.
+        """
         ...
 
     def receive(self, node_id: str, frame: bytes) -> None:

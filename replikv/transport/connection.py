@@ -18,7 +18,7 @@ from replikv.transport.certificates import Validity
 from replikv.transport.handshake import HANDSHAKE_BYTES_MAX, MAGIC, REFUSAL_WITHOUT_TLS, Handshake, Initiator
 from replikv.transport.options import enable_keepalive, try_option
 from replikv.transport.psk import PskSession
-from replikv.transport.refusals import TLS, UNVERIFIED
+from replikv.transport.refusals import Refusal, Refused
 from replikv.transport.sending import NoSigpipeStream
 from replikv.transport.tls import TlsSession
 from replikv.transport.version1.frame_macs import MacFrameDecoder, MacFrameEncoder, frame_keys
@@ -170,11 +170,14 @@ class Connection(trio.abc.AsyncResource):
                 break
             data = await self._receive_raw(RECEIVE_BYTES_MAX)
             if not data:
-                raise ConnectionLostError(f"the remote peer closed the connection during the {TLS} handshake")
+                raise ConnectionLostError(
+                    "the remote peer closed the connection during the TLS handshake", Refused.CERTIFICATE
+                )
             if data.startswith(MAGIC, HEADER_BYTES) and not isinstance(session, PskSession):
                 await self.send(REFUSAL_WITHOUT_TLS)
                 raise UnauthenticatedError(
-                    f"this peer uses {TLS}, but the remote peer does not: configure both the same way"
+                    "this peer uses TLS, but the remote peer does not: configure both the same way",
+                    Refused.TLS_ON_ONE_SIDE,
                 )
             error = session.do_handshake(data)
         self._tls = session
@@ -201,7 +204,8 @@ class Connection(trio.abc.AsyncResource):
                 if self._tls is None:
                     await self.send(TLS_ALERT)
                 raise UnauthenticatedError(
-                    f"the remote peer uses {TLS}, but this peer does not: configure both the same way"
+                    "the remote peer uses TLS, but this peer does not: configure both the same way",
+                    Refused.TLS_ON_ONE_SIDE,
                 )
             outgoing = handshake.receive(await self._receive_exactly(frame_length(header, HANDSHAKE_BYTES_MAX)))
 
@@ -213,7 +217,7 @@ class Connection(trio.abc.AsyncResource):
             key = handshake.derive_key(Label.PRE_SHARED_KEY)
             await self.start_tls(PskSession(key, is_dialer=isinstance(handshake, Initiator)))
 
-    def identify(self, hello: Hello) -> Hello | str:
+    def identify(self, hello: Hello) -> Hello | Refusal:
         """Return the remote peer's hello for the receiver, or the reason why its certificate does not match."""
         return hello if self._tls is None else self._tls.identify(hello)
 
@@ -249,7 +253,9 @@ class Connection(trio.abc.AsyncResource):
         nameless = self._tls is not None and self._tls.names and handshake.theirs is None
         if not (handshake.unauthenticated or nameless):
             return (DeclinedError if handshake.declined else RefusedError)(reason)
-        return UnauthenticatedError(reason if handshake.declined else UNVERIFIED + reason)
+        refusal = Refusal.from_wire(reason)
+        source = "" if handshake.declined else "the remote peer rejected us without authenticating itself: "
+        return UnauthenticatedError(f"{source}{refusal}", refusal.code)
 
     async def _receive_some(self, bytes_max: int) -> bytes:
         if self._tls is None:
@@ -260,7 +266,9 @@ class Connection(trio.abc.AsyncResource):
             if plain is None:
                 return b""
             if not data and not plain:
-                raise ConnectionLostError("the connection was closed without a TLS close_notify alert")
+                raise ConnectionLostError(
+                    "the connection was closed without a TLS close_notify alert", Refused.CERTIFICATE
+                )
             self._plain = plain
         taken, self._plain = self._plain[:bytes_max], self._plain[bytes_max:]
         return taken

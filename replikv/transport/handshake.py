@@ -38,7 +38,7 @@ from replikv.transport.authentication import (
     transcript_of,
 )
 from replikv.transport.base import Hello
-from replikv.transport.refusals import AUTHENTICATES_BY, SAME_SECRET, TLS
+from replikv.transport.refusals import Refusal, Refused
 from replikv.transport.wire import HEADER_BYTES, ProtocolError, encode_frames
 
 __all__ = [
@@ -193,7 +193,10 @@ def _reason(fields: dict[str, Any]) -> str:
 REFUSAL_WITHOUT_TLS: Final = _encode(
     "refusal",
     {
-        "reason": f"this peer uses {TLS}, but the peer that dialed it does not: configure both the same way",
+        "reason": Refusal(
+            Refused.TLS_ON_ONE_SIDE,
+            "this peer uses TLS, but the peer that dialed it does not: configure both the same way",
+        ).to_wire(),
         "auth": "tls",
     },
 )
@@ -232,7 +235,7 @@ class Handshake(abc.ABC):
         self.purpose = ""
         """The purpose of the connection. It is set when the remote peer's hello is received."""
         self.refusal: str | None = None
-        """The reason for the refusal that terminated the handshake, if any."""
+        """The reason in the refusal that terminated the handshake, if any, in its wire form."""
         self.declined = False
         """Whether this side sent the refusal."""
         self.unauthenticated = False
@@ -292,36 +295,43 @@ class Handshake(abc.ABC):
             fields["proof"] = tag(self._secret, self._our_refusal_label, self._transcript, text)
         return _encode("refusal", fields)
 
-    def _refuse_unauthenticated(self, reason: str) -> bytes:
+    def _refuse_for_secret(self) -> bytes:
         self.unauthenticated = True
-        return self._refuse(reason)
+        text = (
+            f"{self._ours.node_id} and {self._remote().node_id} do not know the same secret: configure both the same"
+            " way"
+        )
+        return self._refuse(Refusal(Refused.SECRET, text).to_wire())
 
-    def _negotiate(self, fields: dict[str, Any]) -> str | None:
-        """Process the remote peer's hello or challenge. Return a refusal reason if the two sides are incompatible."""
+    def _negotiate(self, fields: dict[str, Any]) -> Refusal | None:
+        """Process the remote peer's hello or challenge. Return a refusal if the two sides are incompatible."""
         ours = self._ours
         theirs = self.theirs = _hello(fields)
         auth, nonce = _field(fields, "auth", str), _field(fields, "nonce", bytes)
         self.purpose = _field(fields, "purpose", str)
         self.version = min(ours.protocol_max, theirs.protocol_max)
         if self.version < max(ours.protocol_min, theirs.protocol_min):
-            return (
+            return Refusal(
+                Refused.OTHER,
                 f"{ours.node_id} supports peer protocol versions {ours.protocol_min} to {ours.protocol_max}, but"
-                f" {theirs.node_id} supports {theirs.protocol_min} to {theirs.protocol_max}: upgrade the older peer"
+                f" {theirs.node_id} supports {theirs.protocol_min} to {theirs.protocol_max}: upgrade the older peer",
             )
         if auth != self._auth:
             self.unauthenticated = True
-            return (
-                f"{ours.node_id} {AUTHENTICATES_BY} {self._auth!r}, {theirs.node_id} by {auth!r}: configure both the"
-                " same way"
+            return Refusal(
+                Refused.SECRET,
+                f"{ours.node_id} authenticates by {self._auth!r}, {theirs.node_id} by {auth!r}: configure both the"
+                " same way",
             )
         if self._secrets is not None and (len(nonce) != NONCE_BYTES or nonce == self._nonce):
             raise ProtocolError(f"the nonce has the wrong length ({len(nonce)} bytes) or is a copy of ours")
         if self.purpose not in PURPOSES:
-            return f"{ours.node_id} does not recognize the connection purpose {self.purpose!r}"
+            return Refusal(Refused.OTHER, f"{ours.node_id} does not recognize the connection purpose {self.purpose!r}")
         if ours.node_id == theirs.node_id and self.purpose != CALL:  # the join protocol detects duplicate ids
-            return (
+            return Refusal(
+                Refused.OTHER,
                 f"{ours.node_id} is the node id of both sides: give each peer a unique id, and make sure that no peer"
-                " dials itself"
+                " dials itself",
             )
         return None
 
@@ -331,12 +341,6 @@ class Handshake(abc.ABC):
     def _remote(self) -> Hello:
         assert self.theirs is not None
         return self.theirs
-
-    def _no_common_secret(self) -> str:
-        return (
-            f"{self._ours.node_id} and {self._remote().node_id} do not know the {SAME_SECRET}: configure both the same"
-            " way"
-        )
 
     def _proof(self, label: Label) -> bytes:
         return _encode("proof", {"proof": tag(self._secret, label, self._transcript) if self._secret else b""})
@@ -398,9 +402,8 @@ class Initiator(Handshake):
         fields = self._expect(body, "challenge")
         if fields is None:
             return b""
-        reason = self._negotiate(fields)
-        if reason is not None:
-            return self._refuse(reason)
+        if (refusal := self._negotiate(fields)) is not None:
+            return self._refuse(refusal.to_wire())
         if self._secrets is not None:
             self._record_transcript(self._hello, body)
             return b""
@@ -409,7 +412,7 @@ class Initiator(Handshake):
     def _on_proof(self, proof: bytes, secrets: SharedSecret) -> bytes:
         secret = secrets.shared(self._transcript, proof)
         if secret is None:
-            return self._refuse_unauthenticated(self._no_common_secret())
+            return self._refuse_for_secret()
         self._secret, self._proved = secret, True
         return self._decide()
 
@@ -417,11 +420,11 @@ class Initiator(Handshake):
         reason = self._admit(self._remote())
         return self._proof(Label.DIALER) if reason is None else self._refuse(reason)
 
-    def _negotiate(self, fields: dict[str, Any]) -> str | None:
-        reason = super()._negotiate(fields)
+    def _negotiate(self, fields: dict[str, Any]) -> Refusal | None:
+        refusal = super()._negotiate(fields)
         if self.purpose != self._purpose:
             raise ProtocolError(f"the purpose is {self._purpose!r}, but the responder answered {self.purpose!r}")
-        return reason
+        return refusal
 
 
 class Responder(Handshake):
@@ -468,7 +471,7 @@ class Responder(Handshake):
         else:
             secret = self._secrets.known(Label.DIALER, self._transcript, proof)
             if secret is None:
-                return self._refuse_unauthenticated(self._no_common_secret())
+                return self._refuse_for_secret()
             self._secret = secret
         reason = self._admit(self._remote(), self.purpose)
         if reason is not None:
@@ -482,9 +485,8 @@ class Responder(Handshake):
             return b""
         if self._no_auth and fields.get("auth") == AUTH_NONE:
             self._secrets, self._auth, self._nonce = None, AUTH_NONE, b""
-        reason = self._negotiate(fields)
-        if reason is not None:
-            return self._refuse(reason)
+        if (refusal := self._negotiate(fields)) is not None:
+            return self._refuse(refusal.to_wire())
         challenge = _encode("challenge", _hello_fields(self._ours, self.purpose, self._auth, self._nonce))
         if self._secrets is None:
             return challenge

@@ -15,7 +15,7 @@ from replikv.errors import InternalError
 from replikv.process.logs import get_logger
 from replikv.settings import Settings
 from replikv.transport.base import Hello, Receiver, Transport
-from replikv.transport.refusals import DIALED_AS, UNAUTHENTICATED
+from replikv.transport.refusals import UNAUTHENTICATED, Refusal, Refused
 from replikv.transport.wire import DeclinedError, PeerConnectionError, RefusedError, UnauthenticatedError
 
 __all__ = ["NON_MEMBER_CALLS_MAX", "Backoff", "Link", "LinkedTransport", "admit_expected", "admit_non_member"]
@@ -64,7 +64,7 @@ class Backoff:
 def admit_expected(receiver: Receiver, node_id: str, address: str, hello: Hello) -> str | None:
     """Return a reason to reject a dialed peer, or None if it has the expected node id and the receiver admits it."""
     if hello.node_id != node_id:
-        return f"{address} {DIALED_AS} {node_id} but is {hello.node_id}"
+        return Refusal(Refused.ADDRESS, f"{address} was dialed as {node_id} but is {hello.node_id}").to_wire()
     return receiver.admit(hello)
 
 
@@ -74,7 +74,8 @@ def admit_non_member(served: int) -> str | None:
     ``served`` is the number of such calls that are already in progress.
     """
     if served >= NON_MEMBER_CALLS_MAX:
-        return f"{served} non-members are already being served: try again later, or try another member"
+        text = f"{served} non-members are already being served: try again later, or try another member"
+        return Refusal(Refused.OTHER, text).to_wire()
     return None
 
 
@@ -190,24 +191,28 @@ class Link(abc.ABC):
     async def _attempt_once(self, address: str) -> float:
         """Dial and hold the connection until it closes. Return the delay before the next dial, in seconds."""
         error, held_s = "the connection was closed", 0.0
-        refused = declined = False
+        refused: str | None = None
+        declined: str | None = None
         try:
             await self._connect_and_hold(address)
         except PeerConnectionError as exc:
             error = str(exc)
-            refused, declined = isinstance(exc, RefusedError | UnauthenticatedError), isinstance(exc, DeclinedError)
-            if isinstance(exc, UnauthenticatedError):  # receivers must not mistake this for an authenticated refusal
-                error = f"{UNAUTHENTICATED}{exc}"
+            if isinstance(exc, RefusedError):
+                refused = exc.reason
+            elif isinstance(exc, DeclinedError):
+                declined = exc.reason
+            elif isinstance(exc, UnauthenticatedError):  # receivers must not mistake this for an authenticated refusal
+                refused = UNAUTHENTICATED + Refusal(exc.code, error).to_wire()
         finally:
             was_up = self._up_since is not None
             held_s = self._down()
-        self.rejection = error if declined else ""
-        if refused:
-            self._receiver.refused(self.node_id, error)  # the receiver logs the refusal
+        self.rejection = declined or ""
+        if refused is not None:
+            self._receiver.refused(self.node_id, refused)  # the receiver logs the refusal
         elif error != self._last_error:
             self._log.info("not connected to peer", peer=self.node_id, address=address, reason=error)
         self._last_error = error
-        if refused or declined:
+        if refused is not None or declined is not None:
             return self._backoff.longest_s()
         # Reset the backoff only after a long-lived connection. Otherwise, we would redial in a tight loop if a peer
         # accepted each connection and closed it immediately.

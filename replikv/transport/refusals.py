@@ -1,47 +1,22 @@
-"""The phrases that peers match on to classify a refused connection.
+"""Why a connection or a membership request was refused: a code for the receiver, and a text for people.
 
-A refusal is sent as a single string, and 0.7.0 searches it for these phrases. They are therefore part of the
-protocol (``docs/format.md``). Build refusals from the constants here, and never reword them.
-
-A refusal also contains names and addresses, which may themselves contain any of the phrases. Read it only with the
-functions here. In a new refusal, quote every name with ``!r``, which keeps it out of the classification.
-
-An unquoted name that spells out the sentence of another refusal is ambiguous, and can make ``doctor()`` give that
-refusal's advice.
+A transport carries a refusal as one opaque string, so the code travels in a tag at its start (``docs/format.md``). The
+text never affects what a peer does, and may be reworded.
 """
 
 import enum
 import re
 from dataclasses import dataclass
 from typing import Final
+from urllib.parse import parse_qsl, urlencode
 
-from replikv.errors import AuthenticationError
-from replikv.transport.wire import DeclinedError, RefusedError
+from replikv.transport.version1 import prose
 
-__all__ = [
-    "AUTHENTICATES_BY",
-    "CERTIFICATE",
-    "DIALED_AS",
-    "FORCE",
-    "FORGOTTEN",
-    "FOR_SILENCE",
-    "SAME_SECRET",
-    "TLS",
-    "UNAUTHENTICATED",
-    "UNVERIFIED",
-    "Cause",
-    "Refused",
-    "Rejection",
-    "code_of",
-    "has_phrase",
-    "is_rejection",
-    "not_incarnation",
-    "with_force_flag",
-]
+__all__ = ["TLS_CODES", "UNAUTHENTICATED", "Refusal", "Refused", "Removal"]
 
 
 class Refused(enum.StrEnum):
-    """The code at the start of a membership-related refusal. The code determines how the rejected peer reacts."""
+    """The code of a refusal. The values are part of the protocol."""
 
     CLUSTER = "wrong-cluster"
     INCARNATION = "wrong-incarnation"
@@ -49,140 +24,98 @@ class Refused(enum.StrEnum):
     REMOVED = "removed"
     MACHINE = "machine-missing"
     REJOINING = "rejoining"
+    ADDRESS = "wrong-address"
+    """A different node responded at the member's address."""
+    SECRET = "wrong-secret"  # noqa: S105
+    CERTIFICATE = "wrong-certificate"
+    TLS_ON_ONE_SIDE = "tls-on-one-side"
+    UNLESS_FORCED = "unless-forced"
+    """The membership change is risky, but would be made with ``force=True``."""
+    OTHER = "other"
+    """Any other cause, including a later release's codes. The refused peer only tries again."""
 
 
-FOR_SILENCE: Final = "it was silent for too long"
-"""The explanation that follows the ``Refused.REMOVED`` code when the leader removed the member for being unreachable. A
-member that receives this refusal rejoins the cluster."""
-FORGOTTEN: Final = "the cause is not known"
-"""The explanation that follows the ``Refused.REMOVED`` code when the log entry that removed the member has been
-compacted away."""
-FORCE: Final = "force=True"
-"""The hint that the leader adds to a refusal when the membership change could be forced. The CLI replaces the hint with
-``--force``."""
+class Removal(enum.StrEnum):
+    """Why a member was removed. The values are part of the protocol."""
 
-DIALED_AS: Final = "was dialed as"
-CERTIFICATE: Final = "certificate"
-TLS: Final = "TLS"
-SAME_SECRET: Final = "same secret"  # noqa: S105
-AUTHENTICATES_BY: Final = "authenticates by"
+    REQUESTED = "requested"
+    SILENT = "silent"
+    """The leader could not reach the member, which therefore rejoins."""
+    FORGOTTEN = "forgotten"
+    """The log entry that removed the member has been compacted away."""
+
+
+TLS_CODES: Final = frozenset({Refused.CERTIFICATE, Refused.TLS_ON_ONE_SIDE})
 
 UNAUTHENTICATED: Final = "not authenticated: "
-"""The prefix that the transport adds to a failed authentication, so that the receiver does not act on its text."""
-UNVERIFIED: Final = "the remote peer rejected us without authenticating itself: "
-"""Follows :data:`UNAUTHENTICATED` if the rest of the text came from the remote peer."""
+"""The prefix that a transport adds to a failed authentication, so that the receiver does not act on what follows."""
 
+INCARNATION_CHARACTERS: Final = 8
+"""How much of an incarnation identifies it in a refusal."""
 
-def not_incarnation(incarnation: str) -> str:
-    """Return the phrase that a refusal uses to name the rejected incarnation.
+_SHOWN: Final = frozenset(
+    {Refused.CLUSTER, Refused.INCARNATION, Refused.NODE_ID, Refused.REMOVED, Refused.MACHINE, Refused.REJOINING}
+)
+"""The codes that messages start with, so that an operator can look them up."""
 
-    A peer ignores a ``Refused.INCARNATION`` refusal unless the refusal names the peer's own incarnation.
-    """
-    return f"not {incarnation[:8]}"
-
-
-class Cause(enum.Enum):
-    """The reason why two peers cannot connect."""
-
-    WRONG_CLUSTER = enum.auto()
-    TLS = enum.auto()
-    SECRET = enum.auto()
-    WRONG_ADDRESS = enum.auto()
-    """A different node responded at the member's address."""
-    WRONG_INCARNATION = enum.auto()
-    OTHER = enum.auto()
-
-
-_QUOTED: Final = r"""(?<!\w)(?:'(?:[^'\\]|\\.)*+(?:'|\\?$)|"(?:[^"\\]|\\.)*+(?:"|\\?$))"""
-"""Matches the ``repr`` of a string. The closing quote is missing if the handshake truncated the reason there."""
-
-_FORMS: Final = {
-    # These start with an unquoted node id, so only their end identifies them.
-    rf" do not know the {SAME_SECRET}: configure both the same way$": Cause.SECRET,
-    rf" {AUTHENTICATES_BY} .+': configure both the same way$": Cause.SECRET,
-    r"\d: upgrade the older peer$": Cause.OTHER,
-    r" id of both sides: [a-z, ]+ dials itself$": Cause.OTHER,
-    r" purpose '[\w-]*'$": Cause.OTHER,
-    r" has \d+ channels open$": Cause.OTHER,
-    # These have unquoted names further on.
-    rf"^the address of {_QUOTED} cannot be dialed: ": Cause.OTHER,
-    rf"^{_QUOTED} sent a {CERTIFICATE} for ": Cause.TLS,
-    # The lookahead excludes a code that is followed by a quoted name, which could contain the whole sentence.
-    rf"""^(?![\w-]+: (?:(?! {DIALED_AS} ).)*['"]).+ {DIALED_AS} .+ but is """: Cause.WRONG_ADDRESS,
-}
-"""Patterns for the refusals that have unquoted names and no code."""
-
-_PHRASES: Final = {
-    DIALED_AS: Cause.WRONG_ADDRESS,
-    CERTIFICATE: Cause.TLS,
-    TLS: Cause.TLS,
-    SAME_SECRET: Cause.SECRET,
-    AUTHENTICATES_BY: Cause.SECRET,
-}
-"""Classifies the remaining reasons, which come from the TLS layer, a custom transport or a later release."""
-
-
-def code_of(reason: str) -> Refused | None:
-    """Return the code of a refusal, or None if it has none. A node id at the start is not mistaken for a code."""
-    try:
-        code = Refused(reason.partition(":")[0])
-    except ValueError:
-        return None
-    return None if _cause_by_form(reason) else code
-
-
-def has_phrase(reason: str, phrase: str) -> bool:
-    """Return whether a refusal contains the phrase outside its quoted names."""
-    return phrase in re.sub(_QUOTED, "''", reason)
-
-
-def with_force_flag(reason: str) -> str:
-    """Return the reason for a denied request, with the CLI's ``--force`` in place of the :data:`FORCE` hint."""
-    if reason.endswith(f", or use {FORCE}"):
-        return reason.removesuffix(FORCE) + "--force"
-    return re.sub(rf"^(no change can be committed, not even with) {FORCE}", r"\1 --force", reason)
-
-
-def _cause_by_form(reason: str) -> Cause | None:
-    return next((cause for pattern, cause in _FORMS.items() if re.search(pattern, reason)), None)
-
-
-def _without_prefixes(reason: str) -> str:
-    return reason.removeprefix(UNAUTHENTICATED).removeprefix(UNVERIFIED)
+_TAGGED: Final = re.compile(r"""[^\['"]{0,64}\[(code=[^\]\s]{1,200})\] (.*)""", re.DOTALL)
+"""Matches a tag and the text. Whatever precedes the tag is for 0.7.0."""
 
 
 @dataclass(frozen=True, slots=True)
-class Rejection:
-    """The reason for a refused connection, together with its classified cause."""
+class Refusal:
+    """A refusal. ``str()`` gives the message for logs and errors."""
 
-    cause: Cause
-    reason: str
+    code: Refused
+    text: str
+    removal: Removal = Removal.REQUESTED
+    """With ``Refused.REMOVED``, the cause of the removal."""
+    incarnation: str = ""
+    """With ``Refused.INCARNATION``, the refused incarnation, or its start."""
+
+    def __str__(self) -> str:
+        if self.code is Refused.UNLESS_FORCED:
+            return self.with_hint("force=True")
+        return f"{self.code}: {self.text}" if self.code in _SHOWN else self.text
+
+    def with_hint(self, how_to_force: str) -> str:
+        """Return the message of a ``Refused.UNLESS_FORCED`` refusal, given the option that forces the change."""
+        return f"{self.text}, or use {how_to_force}"
+
+    def is_about(self, incarnation: str) -> bool:
+        """Return whether this is the refused incarnation. A late refusal may be about the peer's previous one."""
+        return self.incarnation[:INCARNATION_CHARACTERS] == incarnation[:INCARNATION_CHARACTERS]
+
+    def to_wire(self) -> str:
+        """Return the string that a transport carries."""
+        fields = {"code": self.code.value}
+        if self.code is Refused.REMOVED:
+            fields["removal"] = self.removal.value
+        if self.incarnation:
+            fields["incarnation"] = self.incarnation[:INCARNATION_CHARACTERS]
+        before, after = prose.additions(fields, self.text)
+        return f"{before}[{urlencode(fields)}] {self.text}{after}"
 
     @classmethod
-    def parse(cls, reason: str) -> Rejection:
-        """Classify a refusal."""
-        if code_of(reason) is Refused.INCARNATION:  # only if authenticated, because it leads to the advice to recover
-            return cls(Cause.WRONG_INCARNATION, reason)
-        text = _without_prefixes(reason)
-        if code := code_of(text):
-            return cls(Cause.WRONG_CLUSTER if code is Refused.CLUSTER else Cause.OTHER, reason)
-        by_phrase = (cause for phrase, cause in _PHRASES.items() if has_phrase(text, phrase))
-        return cls(_cause_by_form(text) or next(by_phrase, Cause.OTHER), reason)
+    def from_wire(cls, reason: str) -> Refusal:
+        """Decode any string.
 
-    @property
-    def has_tls_on_one_side(self) -> bool:
-        """Whether only one of the peers uses TLS.
-
-        A peer without TLS answers a TLS handshake with a ``protocol_version`` alert, and is refused in plain text.
+        Invariant: a reason that is not authenticated has no code that makes a peer stop, rejoin or recover.
         """
-        text = _without_prefixes(self.reason)
-        if self.cause is not Cause.TLS or _cause_by_form(text):
-            return False
-        return has_phrase(text, "ALERT_PROTOCOL_VERSION") or has_phrase(text, f"uses {TLS}, but")
-
-
-def is_rejection(error: Exception) -> bool:
-    """Return whether a call failed because of either side's credentials, including the names in a certificate."""
-    if isinstance(refusal := error.__cause__, RefusedError | DeclinedError):
-        return Rejection.parse(str(refusal)).cause is Cause.TLS
-    return isinstance(error, AuthenticationError)
+        claimed = reason.removeprefix(UNAUTHENTICATED)
+        if tagged := _TAGGED.fullmatch(claimed):
+            fields = dict(parse_qsl(tagged[1]))
+            text = prose.without_additions(fields, tagged[2])
+        else:
+            fields, text = prose.classify(claimed)
+        code, removal = fields.get("code", ""), fields.get("removal", "")
+        refusal = cls(
+            Refused(code) if code in Refused else Refused.OTHER,
+            text,
+            Removal(removal) if removal in Removal else Removal.REQUESTED,
+            fields.get("incarnation", ""),
+        )
+        if claimed == reason:
+            return refusal
+        is_credentials = refusal.code is Refused.SECRET or refusal.code in TLS_CODES
+        return cls(refusal.code if is_credentials else Refused.OTHER, f"{UNAUTHENTICATED}{refusal}")

@@ -13,7 +13,7 @@ from replikv.process.threads import run_in_thread
 from replikv.transport.base import Hello
 from replikv.transport.certificates import Validity, expiry_warning, format_time
 from replikv.transport.connection import Connection
-from replikv.transport.refusals import Cause, Rejection
+from replikv.transport.refusals import Refused
 from replikv.transport.tls import TlsContexts, describe_defect, is_from_unknown_issuer
 from replikv.transport.tls_files import Loaded, TlsFileError, WorseFilesError
 from replikv.transport.wire import PeerConnectionError, RenewalNeededError
@@ -106,10 +106,7 @@ class OwnCertificate:
 
     def explains(self, error: BaseException) -> bool:
         """Note a failed handshake, and return whether it is due to a certificate that we reject too."""
-        if self._defect is None or not isinstance(error, PeerConnectionError):
-            return False
-        rejection = Rejection.parse(str(error))
-        if rejection.cause is not Cause.TLS or rejection.has_tls_on_one_side:
+        if self._defect is None or not isinstance(error, PeerConnectionError) or error.code is not Refused.CERTIFICATE:
             return False
         self._failed_at = trio.current_time()
         self._diagnose()

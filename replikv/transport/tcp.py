@@ -40,6 +40,7 @@ from replikv.transport.protection import (
     variable_requires_names,
 )
 from replikv.transport.psk import require_psk_support
+from replikv.transport.refusals import Refusal, Refused
 from replikv.transport.renewal import OwnCertificate, RenewalWatch
 from replikv.transport.tls import TlsContexts
 from replikv.transport.tls_files import TlsFiles, TlsVariables
@@ -462,7 +463,7 @@ class TcpTransport(LinkedTransport):
                     hello = connection.identify(await connection.do_handshake(handshake))
                 except RefusedError as refusal:
                     if handshake.theirs and isinstance(theirs := connection.identify(handshake.theirs), Hello):
-                        self._receiver.turned_away(theirs, str(refusal))
+                        self._receiver.turned_away(theirs, refusal.reason)
                     raise
                 assert isinstance(hello, Hello), "the peer was admitted"
                 return hello, handshake.purpose
@@ -486,9 +487,10 @@ class TcpTransport(LinkedTransport):
         if purpose == CALL:
             return admit_non_member(non_members)
         if len(inbound) - non_members >= CONNECTIONS_MAX:
-            return f"{CONNECTIONS_MAX} connections are already open"
+            return Refusal(Refused.OTHER, f"{CONNECTIONS_MAX} connections are already open").to_wire()
         if purpose == CHANNEL and inbound.count(_Inbound(hello.node_id, CHANNEL)) >= CHANNELS_PER_PEER_MAX:
-            return f"{hello.node_id} already has {CHANNELS_PER_PEER_MAX} channels open"
+            text = f"{hello.node_id} already has {CHANNELS_PER_PEER_MAX} channels open"
+            return Refusal(Refused.OTHER, text).to_wire()
         reason = self._receiver.admit(hello)
         if reason is None:
             self._admitted(hello.node_id)
@@ -572,7 +574,7 @@ def own_certificate(transport: object) -> OwnCertificate | None:
 def _admit_identified(connection: Connection, admit: Callable[[Hello], str | None], hello: Hello) -> str | None:
     """Return the reason to refuse a peer, if any. ``admit`` is asked only if the certificate matches the hello."""
     identified = connection.identify(hello)
-    return identified if isinstance(identified, str) else admit(identified)
+    return identified.to_wire() if isinstance(identified, Refusal) else admit(identified)
 
 
 class _Inbound(NamedTuple):

@@ -16,7 +16,7 @@ from replikv.process.threads import run_in_thread
 from replikv.transport.addresses import parse_address
 from replikv.transport.base import Hello
 from replikv.transport.certificates import Validity
-from replikv.transport.refusals import CERTIFICATE, TLS
+from replikv.transport.refusals import Refusal, Refused
 from replikv.transport.tls_files import Loaded, TlsFiles, has_ca, load_ca, load_certificate, reloaded
 from replikv.transport.wire import PeerConnectionError, RenewalNeededError, UnauthenticatedError
 
@@ -71,7 +71,7 @@ class TlsContexts:
         self.files = tls if isinstance(tls, TlsFiles) else None
         self._given = None if isinstance(tls, TlsFiles) else _checked(tls)
         self._names = names
-        self.unloaded_reason = f"the {CERTIFICATE} has not been loaded"
+        self.unloaded_reason = "the certificate has not been loaded"
         """Why no session can be created, unless :attr:`is_loaded` is true."""
 
     @property
@@ -95,7 +95,7 @@ class TlsContexts:
         try:
             return TlsSession(self._contexts()[1], host, names=self._names)
         except (ValueError, ssl.SSLError) as exc:
-            raise UnauthenticatedError(f"no {CERTIFICATE} can match the name {host!r}: {exc}") from exc
+            raise UnauthenticatedError(f"no certificate can match the name {host!r}: {exc}") from exc
 
     def reload(self, hello: Hello) -> Loaded | None:
         """Load the files, if any, for the peer with this hello. Blocks, and raises what :func:`reloaded` does."""
@@ -198,8 +198,8 @@ def complete_handshake(accepting: TlsSession, dialing: TlsSession, hello: Hello 
     also for a certificate that does not identify the sender of ``hello``.
     """
     _exchange(accepting, dialing, until=(accepting, dialing))
-    if hello is not None and isinstance(refusal := accepting.identify(hello), str):
-        raise UnauthenticatedError(refusal)
+    if hello is not None and isinstance(refusal := accepting.identify(hello), Refusal):
+        raise UnauthenticatedError(refusal.text)
     validities = filter(None, (dialing.validity(), accepting.validity()))
     return min(validities, key=lambda validity: validity.end, default=None)
 
@@ -251,7 +251,7 @@ def _exchange(accepting: TlsSession, dialing: TlsSession, *, until: tuple[TlsSes
         answered = side.outgoing()
         if all(session.established for session in until):
             return
-    raise UnauthenticatedError(f"the {TLS} handshake did not finish")
+    raise UnauthenticatedError("the TLS handshake did not finish")
 
 
 class TlsSession:
@@ -331,7 +331,7 @@ class TlsSession:
         """Return the validity period of the remote peer's certificate."""
         return Validity.of(self._object.getpeercert(binary_form=True) or b"")
 
-    def identify(self, hello: Hello) -> Hello | str:
+    def identify(self, hello: Hello) -> Hello | Refusal:
         """Check that the certificate matches the node id in ``hello``, unless ``names`` is false.
 
         Returns the hello to pass to the receiver, or else the reason for refusing the peer.
@@ -353,20 +353,24 @@ def _is_derived(node_id: str, host: str) -> bool:
     return bool(re.fullmatch(rf"{re.escape(host)}\.[1-9][0-9]*|{re.escape(host[:40])}\.guest-[0-9a-f]{{6}}", node_id))
 
 
-def name_mismatch(node_id: str, names: str) -> str:
+def name_mismatch(node_id: str, names: str) -> Refusal:
     """Return the refusal for a peer whose certificate has only these names."""
-    return f"{node_id!r} sent a {CERTIFICATE} for {names}, not for {node_id!r}"
+    return Refusal(Refused.CERTIFICATE, f"{node_id!r} sent a certificate for {names}, not for {node_id!r}")
 
 
 def _tls_error(exc: ssl.SSLError) -> UnauthenticatedError:
     reason = exc.reason or str(exc)
     if isinstance(exc, ssl.SSLCertVerificationError):
         error = RenewalNeededError if exc.verify_code in DATE_ERRORS else UnauthenticatedError
-        return error(f"the remote peer's {CERTIFICATE} was rejected: {exc.verify_message}")
+        return error(f"the remote peer's certificate was rejected: {exc.verify_message}")
     if reason.endswith("ALERT_CERTIFICATE_EXPIRED"):
-        return RenewalNeededError(f"the remote peer rejected our {CERTIFICATE}, which has expired: {reason}")
+        return RenewalNeededError(f"the remote peer rejected our certificate, which has expired: {reason}")
     if "ALERT" in reason:
-        return UnauthenticatedError(f"the remote peer rejected our {CERTIFICATE} or our {TLS} configuration: {reason}")
+        # A peer without TLS answers with this alert (``connection.py``).
+        code = Refused.TLS_ON_ONE_SIDE if reason.endswith("ALERT_PROTOCOL_VERSION") else Refused.CERTIFICATE
+        return UnauthenticatedError(
+            f"the remote peer rejected our certificate or our TLS configuration: {reason}", code
+        )
     if "PEER_DID_NOT_RETURN_A_CERTIFICATE" in reason:
-        return UnauthenticatedError(f"the remote peer sent no {CERTIFICATE}")
-    return UnauthenticatedError(f"the {TLS} handshake with the remote peer failed: {reason}")
+        return UnauthenticatedError("the remote peer sent no certificate")
+    return UnauthenticatedError(f"the TLS handshake with the remote peer failed: {reason}")

@@ -9,7 +9,6 @@ from typing import Final, NamedTuple
 
 from replikv.errors import AuthenticationError, ConfigurationError
 from replikv.process.variables import parse_boolean
-from replikv.transport.refusals import CERTIFICATE
 from replikv.transport.wire import RenewalNeededError
 
 __all__ = [
@@ -95,7 +94,7 @@ class TlsFiles:
 
     def _digests(self) -> list[bytes]:
         """Hash the files. Blocks. Raises TlsFileError."""
-        paths = {CERTIFICATE: self._cert, "key": self._key, "CA certificate": self._ca}
+        paths = {"certificate": self._cert, "key": self._key, "CA certificate": self._ca}
         return [_digest(what, path) for what, path in paths.items() if path is not None]
 
 
@@ -116,7 +115,7 @@ def reloaded(
         return current
     new = load(files, digests)
     if current is not None and (reason := objection(current, new)):
-        raise WorseFilesError(f"the {CERTIFICATE} in {files._cert!r} {reason}")
+        raise WorseFilesError(f"the certificate in {files._cert!r} {reason}")
     return new
 
 
@@ -149,7 +148,7 @@ def load_certificate(context: ssl.SSLContext, files: TlsFiles) -> None:
     except OSError as exc:
         if isinstance(exc, ssl.SSLError) and exc.reason in _MISMATCHES:
             raise RenewalNeededError(
-                f"the {CERTIFICATE} {files._cert!r} does not match the key {files._key!r}: install a matching pair"
+                f"the certificate {files._cert!r} does not match the key {files._key!r}: install a matching pair"
             ) from exc
         raise TlsFileError(
             f"cannot load the certificate {files._cert!r} with the key {files._key!r}; both must be PEM, and the key"

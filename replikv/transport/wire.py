@@ -1,8 +1,11 @@
-"""Encodes and decodes frames, without I/O. A frame is a four-byte length followed by that many opaque bytes."""
+"""The framing of a connection, without I/O, and its errors. A frame is a four-byte length and that many bytes."""
 
 import struct
 from collections.abc import Iterable
 from typing import Final
+
+from replikv.errors import AuthenticationError
+from replikv.transport.refusals import TLS_CODES, Refusal, Refused
 
 __all__ = [
     "HEADER_BYTES",
@@ -15,6 +18,7 @@ __all__ = [
     "UnauthenticatedError",
     "encode_frames",
     "frame_length",
+    "is_rejection",
 ]
 
 HEADER: Final = struct.Struct(">I")
@@ -27,17 +31,30 @@ class PeerConnectionError(Exception):
     The transport catches this error and notifies its receiver instead of propagating it.
     """
 
+    def __init__(self, message: str, code: Refused = Refused.OTHER) -> None:
+        super().__init__(message)
+        self.code = code
+        """The cause, as far as it is known."""
+
 
 class ProtocolError(PeerConnectionError):
     """The remote peer violated the protocol. The connection is closed without a reply."""
 
 
-class RefusedError(PeerConnectionError):
-    """The remote peer rejected us. The message is the reason that it gave."""
+class _RefusalError(PeerConnectionError):
+    def __init__(self, reason: str) -> None:
+        refusal = Refusal.from_wire(reason)
+        super().__init__(str(refusal), refusal.code)
+        self.reason = reason
+        """The refusal as it was sent, which a transport passes on unchanged."""
 
 
-class DeclinedError(PeerConnectionError):
-    """We rejected the remote peer. The message is the reason that we gave."""
+class RefusedError(_RefusalError):
+    """The remote peer rejected us."""
+
+
+class DeclinedError(_RefusalError):
+    """We rejected the remote peer."""
 
 
 class UnauthenticatedError(PeerConnectionError):
@@ -46,9 +63,19 @@ class UnauthenticatedError(PeerConnectionError):
     Do not act on anything that the remote peer sent.
     """
 
+    def __init__(self, message: str, code: Refused = Refused.CERTIFICATE) -> None:
+        super().__init__(message, code)
+
 
 class RenewalNeededError(UnauthenticatedError):
     """A certificate is outside its validity period, or is being replaced. A running cluster can get into this state."""
+
+
+def is_rejection(error: Exception) -> bool:
+    """Return whether a call failed because of either side's credentials, including the names in a certificate."""
+    if isinstance(refusal := error.__cause__, _RefusalError):
+        return refusal.code in TLS_CODES
+    return isinstance(error, AuthenticationError)
 
 
 def encode_frames(frames: Iterable[bytes]) -> bytes:

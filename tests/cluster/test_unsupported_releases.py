@@ -13,7 +13,7 @@ from support.tiers import long
 import replikv
 from replikv.peer.membership.description import Description
 from replikv.peer.releases import OLDEST_RELEASE, is_supported, release_refusal
-from replikv.transport.refusals import Cause, Rejection, code_of
+from replikv.transport.refusals import Refusal, Refused
 
 REFUSAL = "unsupported release: "
 REMEDY = f"bring every member to {OLDEST_RELEASE}"
@@ -39,8 +39,8 @@ def test_the_previous_release_and_later_ones_are_supported(version):
 @pytest.mark.parametrize("version", ["0.6.9", "0.1.0.dev0", "", "new", "9" * 5000, "٠.٧.٠"])
 def test_a_refusal_is_not_mistaken_for_one_that_a_peer_acts_on(version):
     for name in ("b", "removed", "TLS", "x do not know the same secret: configure both the same way"):
-        reason = release_refusal(name, Description(release=version))
-        assert (None, Cause.OTHER, True) == (code_of(reason), Rejection.parse(reason).cause, len(reason) < 500)
+        reason = release_refusal(name, Description(release=version)).to_wire()
+        assert (Refused.OTHER, True) == (Refusal.from_wire(reason).code, len(reason) < 500)
 
 
 @pytest.mark.slow

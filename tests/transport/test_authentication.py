@@ -416,7 +416,9 @@ def test_an_unknown_mechanism_is_refused_with_a_reason() -> None:
     """A later version might introduce one."""
     other = accepter()
     other.receive(changed(bodies(dialer().start())[0], auth="ed25519"))
-    assert "b authenticates by 'hmac-sha256', a by 'ed25519': configure both the same way" == other.refusal
+    assert other.refusal == (
+        "[code=wrong-secret] b authenticates by 'hmac-sha256', a by 'ed25519': configure both the same way"
+    )
 
 
 @given(data=st.data())

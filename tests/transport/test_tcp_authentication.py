@@ -204,7 +204,8 @@ async def test_a_certificate_is_valid_only_for_its_node_id() -> None:
         a.set_peer("b", b_address)
         await receiver.wait_event("connected", "b")
         liar.set_peer("b", b_address)
-        await lied.wait_event("refused", "b", "'liar' sent a certificate for a, localhost, not for 'liar'")
+        reason = "[code=wrong-certificate] 'liar' sent a certificate for a, localhost, not for 'liar'"
+        await lied.wait_event("refused", "b", reason)
         with pytest.raises(OSError, match="not for 'liar'"):
             await liar.open_channel("b")
         with pytest.raises(OSError, match="not for 'stranger'"):

@@ -26,7 +26,7 @@ from replikv.process.logs import get_logger
 from replikv.settings import Settings
 from replikv.storage.base import Identity
 from replikv.transport.base import Channel, Hello, Transport
-from replikv.transport.refusals import Refused, code_of
+from replikv.transport.refusals import Refusal, Refused
 
 __all__ = ["check_for_original", "deny_copy", "is_copy", "watch_for_original"]
 
@@ -49,13 +49,14 @@ def is_copy(hello: Hello, identity: Identity, admission: Admission) -> bool:
 async def deny_copy(hello: Hello, identity: Identity, channel: Channel) -> None:
     """Refuse a connecting peer that runs on a cloned directory. May raise trio's resource errors."""
     await channel.receive()
-    reason = (
-        f"{Refused.NODE_ID}: the process at {hello.address} runs on a copy of the data_dir of {identity.node_id!r},"
+    refusal = Refusal(
+        Refused.NODE_ID,
+        f"the process at {hello.address} runs on a copy of the data_dir of {identity.node_id!r},"
         f" which runs at {identity.address}: two processes that vote as one member could lose committed entries; start"
-        " the copy with a different node id, an empty data_dir and join="
+        " the copy with a different node id, an empty data_dir and join=",
     )
-    get_logger("peer", node=identity.node_id).warning("copy refused", reason=reason)
-    await channel.send(encode_answer(Denied(Denial.IDENTITY, reason)))
+    get_logger("peer", node=identity.node_id).warning("copy refused", reason=str(refusal))
+    await channel.send(encode_answer(Denied.of(Denial.IDENTITY, refusal)))
 
 
 async def check_for_original(
@@ -70,7 +71,7 @@ async def check_for_original(
         return
     with contextlib.suppress(OSError, ConfigurationError):
         answer = await _send_compare_request(transport, settings, admission.hello(), address)
-        if isinstance(answer, Denied) and code_of(answer.reason) is Refused.NODE_ID:
+        if isinstance(answer, Denied) and answer.code is Refused.NODE_ID:
             raise WrongClusterError(answer.reason)
 
 

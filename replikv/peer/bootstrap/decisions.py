@@ -22,7 +22,7 @@ from replikv.process.logs import get_logger
 from replikv.raft.entries import NO_NODE
 from replikv.raft.messages import Message
 from replikv.transport.base import Hello, Transport
-from replikv.transport.refusals import FORGOTTEN, Refused, code_of, has_phrase, not_incarnation
+from replikv.transport.refusals import Refusal, Refused, Removal
 
 if TYPE_CHECKING:
     from replikv.peer.runtime import Runtime
@@ -122,40 +122,38 @@ class Decisions:
 
     # -- events --------------------------------------------------------------------------------------------------------
 
-    def refused(self, node_id: str, reason: str) -> None:
+    def refused(self, node_id: str, refusal: Refusal) -> None:
         """Handle a refusal on an outgoing connection."""
         runtime = self._runtime
-        if code_of(reason) is Refused.REJOINING:
-            self._log.info("refused", peer=node_id, reason=reason)
+        if refusal.code is Refused.REJOINING:
+            self._log.info("refused", peer=node_id, reason=str(refusal))
             return
-        other_data = code_of(reason) is Refused.INCARNATION
+        other_data = refusal.code is Refused.INCARNATION
         log = self._log.info if other_data and self._config.may_replace and runtime.unused else self._log.warning
-        log("refused", peer=node_id, reason=reason)
-        runtime.refusals[node_id] = reason
-        # A late refusal may refer to this peer's previous incarnation. The message names the refused incarnation.
-        if not runtime.running or (
-            other_data and not has_phrase(reason, not_incarnation(runtime.identity.incarnation))
-        ):
+        log("refused", peer=node_id, reason=str(refusal))
+        runtime.refusals[node_id] = refusal
+        # A late refusal may refer to this peer's previous incarnation.
+        if not runtime.running or (other_data and not refusal.is_about(runtime.identity.incarnation)):
             return
         # A late refusal may also refer to a hello sent before the membership recorded this peer's incarnation. Ignoring
         # it is safe, because a valid refusal is repeated on the next dial.
         self.record_binding()
         late = self._bound_at is not None and trio.current_time() < self._bound_at + runtime.settings.connect_timeout_s
-        if late and code_of(reason) in (Refused.INCARNATION, Refused.REMOVED):
+        if late and refusal.code in (Refused.INCARNATION, Refused.REMOVED):
             return
         # The hello is already known, because a dialing peer admits the remote peer before that peer can refuse it.
         hello = runtime.admission.hello_of(node_id)
         recognized = hello is not None and runtime.admission.recognizes(hello)
-        message = f"{node_id} refused {self._node_id}: {reason}"
-        situation = self._situation(cause_forgotten=has_phrase(reason, FORGOTTEN))
+        message = f"{node_id} refused {self._node_id}: {refusal}"
+        situation = self._situation(cause_forgotten=refusal.removal is Removal.FORGOTTEN)
         bound = hello is None or bool(hello.bound_index)
-        self._decide(rejoining.decide_on_refusal(situation, reason, message, recognized=recognized, bound=bound))
+        self._decide(rejoining.decide_on_refusal(situation, refusal, message, recognized=recognized, bound=bound))
 
-    def turned_away(self, hello: Hello, reason: str) -> None:
+    def turned_away(self, hello: Hello, refusal: Refusal) -> None:
         """Handle a refusal on an incoming connection."""
         runtime, admission = self._runtime, self._runtime.admission
         if (
-            code_of(reason) in (Refused.INCARNATION, Refused.REMOVED)
+            refusal.code in (Refused.INCARNATION, Refused.REMOVED)
             and runtime.running
             and admission.other_cluster(hello) is None
             and rejoining.should_dial_back(self._situation(), recognized=admission.recognizes(hello))
@@ -166,7 +164,7 @@ class Decisions:
         """Decide what to do after this peer has applied its own removal. A peer that rejoins keeps its leases."""
         message = f"{self._node_id} was removed from the cluster: to add it again, start it with join= or members="
         # Record the decision first, because a peer cannot rejoin once it has begun to release its leases.
-        self._record(rejoining.decide_on_removal(self._situation(), Refused.REMOVED, message))
+        self._record(rejoining.decide_on_removal(self._situation(), Removal.REQUESTED, message))
         if isinstance(self.decision, ReplikvError):
             await release_leases()
         self._decide(self.decision)

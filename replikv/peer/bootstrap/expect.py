@@ -35,7 +35,7 @@ from replikv.raft.membership import Membership
 from replikv.settings import Settings
 from replikv.transport.base import Hello, Transport
 from replikv.transport.links import Backoff
-from replikv.transport.refusals import Refused
+from replikv.transport.refusals import Refusal, Refused
 
 __all__ = ["ExpectBootstrap", "dns_staleness_max_s"]
 
@@ -227,7 +227,7 @@ class ExpectBootstrap:
 
     def admit(self, hello: Hello) -> str:  # noqa: ARG002
         """Implement :meth:`Receiver.admit`."""
-        return f"{Refused.REJOINING}: {self._own.node_id!r} has no cluster yet: try again"
+        return Refusal(Refused.REJOINING, f"{self._own.node_id!r} has no cluster yet: try again").to_wire()
 
     def _ignore(self, *_: object, **__: object) -> None:
         """Ignore the event, since no peer is admitted or dialed during discovery."""

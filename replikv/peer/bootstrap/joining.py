@@ -50,8 +50,8 @@ from replikv.process.logs import Logger, get_logger
 from replikv.settings import Settings
 from replikv.storage.base import Identity, Storage, StorageFullError
 from replikv.transport.base import Channel, Hello, Transport
-from replikv.transport.refusals import Refused, code_of, is_rejection
-from replikv.transport.wire import RenewalNeededError
+from replikv.transport.refusals import Refusal, Refused
+from replikv.transport.wire import RenewalNeededError, is_rejection
 
 __all__ = ["Joiner", "serve_joiner"]
 
@@ -134,7 +134,7 @@ class Joiner:
     @property
     def is_id_in_use(self) -> bool:
         """Whether a leader has reported that another process runs under this peer's node id."""
-        return any(code_of(answer.reason) is Refused.NODE_ID for answer in self._answers.values())
+        return any(answer.code is Refused.NODE_ID for answer in self._answers.values())
 
     def diagnosis(self) -> str:
         """Return a message that explains what this peer is waiting for."""
@@ -222,7 +222,7 @@ class Joiner:
                 self._record_denial(address, _unreachable(answer, "" if is_rejection(answer) else hint))
             elif (reason := self._other_cluster(answer)) is not None:
                 foreign.append(f"{address} refused {self._node_id}: {reason}")
-                self._record_denial(address, Denied(Denial.ELSEWHERE, reason))
+                self._record_denial(address, Denied.of(Denial.ELSEWHERE, reason))
             elif (denied := _unsupported(answer)) is not None:
                 self._record_denial(address, denied)
             else:
@@ -261,7 +261,7 @@ class Joiner:
         self._record_denial(next(iter(origins)), Denied(Denial.LATER, reason))
         return []
 
-    def _other_cluster(self, theirs: Hello | None) -> str | None:
+    def _other_cluster(self, theirs: Hello | None) -> Refusal | None:
         """Return the reason not to join through the peer that sent this hello, or None."""
         if theirs is None:
             return None  # the transport does not expose the hello, so leave the check to the members
@@ -275,9 +275,10 @@ class Joiner:
             return name_mismatch_reason(self._node_id, name, other) if name and other and name != other else None
         if known:
             return None
-        return (
-            f"{Refused.CLUSTER}: {theirs.node_id!r} at {theirs.address} is not a known member of the cluster that"
-            f" {self._node_id!r} belongs to: check join=, data_dir and the addresses"
+        return Refusal(
+            Refused.CLUSTER,
+            f"{theirs.node_id!r} at {theirs.address} is not a known member of the cluster that"
+            f" {self._node_id!r} belongs to: check join=, data_dir and the addresses",
         )
 
     async def _call_all(
@@ -324,12 +325,12 @@ class Joiner:
             raise ConfigurationError(denied.reason)
         if denied.denial is Denial.VERSION:
             raise UpgradeRequiredError(f"{address} refused {self._node_id}: {denied.reason}")
-        retry_id = code_of(denied.reason) is Refused.NODE_ID and trio.current_time() < retry_id_until
+        retry_id = denied.code is Refused.NODE_ID and trio.current_time() < retry_id_until
         if denied.denial is Denial.IDENTITY and not retry_id:
-            if code_of(denied.reason) is Refused.REMOVED:
+            if denied.code is Refused.REMOVED:
                 raise RemovedError(f"{address} refused {self._node_id}: {denied.reason}")
             # A leader cannot tell by the address if the successor has taken that too. One of 0.7.0 does not try.
-            if code_of(denied.reason) is Refused.NODE_ID and self._is_outdated:
+            if denied.code is Refused.NODE_ID and self._is_outdated:
                 raise RemovedError(f"{address} refused {self._node_id}: {replaced_reason(self._node_id)}")
             raise WrongClusterError(f"{address} refused {self._node_id}: {denied.reason}")
         self._record_denial(address, denied)
@@ -354,8 +355,8 @@ class Joiner:
         except (OSError, ConfigurationError) as exc:
             return _unreachable(exc)
         try:
-            if (reason := self._other_cluster(channel.hello)) is not None:
-                return Denied(Denial.ELSEWHERE, reason)
+            if (refusal := self._other_cluster(channel.hello)) is not None:
+                return Denied.of(Denial.ELSEWHERE, refusal)
             if (denied := _unsupported(channel.hello)) is not None:
                 return denied
             asked = self._description
@@ -434,7 +435,7 @@ def _unsupported(theirs: Hello | None) -> Denied | None:
     This peer waits instead of failing, so that a reloaded worker can take over from the old one.
     """
     reason = None if theirs is None else release_refusal(theirs.node_id, Description.of_hello(theirs))
-    return None if reason is None else Denied(Denial.LATER, reason)
+    return None if reason is None else Denied.of(Denial.LATER, reason)
 
 
 def _unreachable(error: Exception, hint: str = "") -> Denied:

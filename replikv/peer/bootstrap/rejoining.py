@@ -33,7 +33,7 @@ from dataclasses import dataclass
 from replikv.errors import RemovedError, ReplikvError, UpgradeRequiredError, WrongClusterError
 from replikv.peer.membership.description import Description
 from replikv.transport.base import Hello
-from replikv.transport.refusals import FOR_SILENCE, FORGOTTEN, Refused, code_of, has_phrase
+from replikv.transport.refusals import Refusal, Refused, Removal
 
 __all__ = [
     "Decision",
@@ -116,23 +116,22 @@ type Decision = Rejoin | ReplikvError | None
 """What a peer does next: rejoin the cluster (``Rejoin``), stop with the given error, or stay (None)."""
 
 
-def decide_on_removal(situation: Situation, reason: str, message: str = "") -> Rejoin | ReplikvError:
-    """Decide whether a removed peer rejoins or stops. It stops if an operator removed it while it was running.
-
-    ``reason`` is the refusal as it was received. ``message`` replaces it in the error, and never affects the decision.
-    """
-    if situation.silent or has_phrase(reason, FOR_SILENCE):
+def decide_on_removal(situation: Situation, removal: Removal, message: str) -> Rejoin | ReplikvError:
+    """Decide whether a removed peer rejoins or stops. It stops if an operator removed it while it was running."""
+    if situation.silent or removal is Removal.SILENT:
         return Rejoin("this peer was removed while the leader could not reach it")
-    forgotten = has_phrase(reason, FORGOTTEN)
+    forgotten = removal is Removal.FORGOTTEN
     # A few heartbeats prove nothing: a peer that restarts at the last moment gets them while its removal is committed.
     was_running = situation.has_known_leader and (situation.has_caught_up or not forgotten)
     removed_while_down = (situation.replaces or (situation.expires and forgotten)) and not was_running
     if situation.may_join and (situation.removed_before or situation.unused or removed_while_down):
         return Rejoin("this peer was removed earlier")
-    return RemovedError(message or reason)
+    return RemovedError(message)
 
 
-def decide_on_refusal(situation: Situation, reason: str, message: str, *, recognized: bool, bound: bool) -> Decision:
+def decide_on_refusal(
+    situation: Situation, refusal: Refusal, message: str, *, recognized: bool, bound: bool
+) -> Decision:
     """Decide how to react to a refused dial.
 
     ``recognized`` means that the remote peer is definitely in our cluster, and ``bound`` that it has applied the entry
@@ -140,14 +139,14 @@ def decide_on_refusal(situation: Situation, reason: str, message: str, *, recogn
     """
     if not (recognized or situation.unused) and (situation.has_origin or not situation.leaderless):
         return None
-    code = code_of(reason)
+    code = refusal.code
     if situation.unbound and code in (Refused.REMOVED, Refused.INCARNATION):
         if not situation.leaderless:
             return None
         if situation.may_join:
             return Rejoin("this peer lost its leader before it had caught up")
     if code is Refused.REMOVED:
-        return decide_on_removal(situation, reason, message)
+        return decide_on_removal(situation, refusal.removal, message)
     if code is Refused.MACHINE:
         return UpgradeRequiredError(message)
     if code is not Refused.INCARNATION:

@@ -15,6 +15,7 @@ from typing import Any, Final
 from replikv.peer.membership.description import Description
 from replikv.peer.network.protocol import MalformedFrameError
 from replikv.raft.membership import ChangeKind, MemberChange
+from replikv.transport.refusals import Refusal, Refused
 
 __all__ = [
     "NODE_ID_BYTES_MAX",
@@ -114,21 +115,32 @@ class Accepted:
 
 @dataclass(frozen=True, slots=True)
 class Denied:
-    """A rejection, with a human-readable reason."""
+    """A rejection. The text and the code are those of a :class:`Refusal`."""
 
     denial: Denial
-    reason: str
+    text: str
+    code: Refused = Refused.OTHER
+
+    @classmethod
+    def of(cls, denial: Denial, refusal: Refusal) -> Denied:
+        """Return the rejection that passes on a refusal."""
+        return cls(denial, refusal.text, refusal.code)
+
+    @property
+    def refusal(self) -> Refusal:
+        """The code and the text."""
+        return Refusal(self.code, self.text)
+
+    @property
+    def reason(self) -> str:
+        """The message for logs and errors."""
+        return str(self.refusal)
 
 
 type Request = ChangeRequest | JoinRequest | CompareRequest
 type Answer = Accepted | Denied
 
-_REQUESTS: Final[dict[str, type[Request]]] = {
-    "change": ChangeRequest,
-    "join": JoinRequest,
-    "compare": CompareRequest,
-}
-_ANSWERS: Final[dict[str, type[Answer]]] = {"accepted": Accepted, "denied": Denied}
+_REQUESTS: Final[dict[type[Request], str]] = {ChangeRequest: "change", JoinRequest: "join", CompareRequest: "compare"}
 
 
 def is_request(frame: bytes) -> bool:
@@ -138,12 +150,14 @@ def is_request(frame: bytes) -> bool:
 
 def encode_request(request: Request) -> bytes:
     """Encode a request as a frame."""
-    return _encode(REQUEST, _REQUESTS, request)
+    return _encode(REQUEST, _REQUESTS[type(request)], dataclasses.asdict(request))
 
 
 def encode_answer(answer: Answer) -> bytes:
     """Encode a response as a frame."""
-    return _encode(ANSWER, _ANSWERS, answer)
+    if isinstance(answer, Denied):
+        return _encode(ANSWER, "denied", {"denial": answer.denial, "reason": answer.refusal.to_wire()})
+    return _encode(ANSWER, "accepted", dataclasses.asdict(answer))
 
 
 def decode_request(frame: bytes) -> Request:
@@ -173,15 +187,16 @@ def decode_answer(frame: bytes) -> Answer:
         if name == "accepted":
             return _checked(Accepted(**fields), index=int, cluster_id=str)
         if name == "denied":
-            return _checked(Denied(Denial(fields.pop("denial")), **fields), reason=str)
+            if type(fields["reason"]) is not str:
+                raise TypeError("reason must be of type str")
+            return Denied.of(Denial(fields["denial"]), Refusal.from_wire(fields["reason"]))
     except (TypeError, ValueError, KeyError) as exc:
         raise MalformedFrameError(f"response has invalid fields: {exc}") from exc
     raise MalformedFrameError(f"response has an unknown kind: {name[:32]!r}")
 
 
-def _encode(kind: int, names: Mapping[str, type], content: Request | Answer) -> bytes:
-    name = next(name for name, known in names.items() if isinstance(content, known))
-    fields = {name: _plain(value) for name, value in dataclasses.asdict(content).items()}
+def _encode(kind: int, name: str, content: Mapping[str, Any]) -> bytes:
+    fields = {field: _plain(value) for field, value in content.items()}
     body = json.dumps({"kind": name, **fields}, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
     return bytes([kind]) + body.encode()
 

@@ -14,7 +14,7 @@ from replikv.peer.membership.zones import is_spare
 from replikv.raft.membership import Membership
 from replikv.settings import Settings
 from replikv.transport.base import Hello, Transport
-from replikv.transport.refusals import is_rejection
+from replikv.transport.wire import is_rejection
 
 if TYPE_CHECKING:
     from replikv.peer.runtime import Runtime

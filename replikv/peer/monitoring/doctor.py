@@ -12,7 +12,7 @@ from typing import Final
 from replikv.peer.monitoring.observations import Contact, Observations
 from replikv.raft.reads import CLOCK_DRIFT_MAX
 from replikv.raft.roles import Role
-from replikv.transport.refusals import Cause, Rejection
+from replikv.transport.refusals import TLS_CODES, Refusal, Refused
 
 __all__ = ["ELECTION_TIMEOUTS", "RECENT_S", "RECOVERY_NOTICE", "diagnose", "stale_list_finding", "worker_notices"]
 
@@ -188,8 +188,8 @@ def _misconfigured(seen: Observations) -> Iterator[str]:
     """Report that this peer is misconfigured. This rule runs first, because the other problems follow from it."""
     if _is_misconfigured(seen):
         mismatches = _mismatches(seen)
-        for cause in dict.fromkeys(rejection.cause for rejection in mismatches.values()):
-            others = [node_id for node_id, rejection in mismatches.items() if rejection.cause is cause]
+        for cause in dict.fromkeys(rejection.code for rejection in mismatches.values()):
+            others = [node_id for node_id, rejection in mismatches.items() if rejection.code is cause]
             yield _differs(seen.node_id, others, mismatches[others[0]])
 
 
@@ -200,25 +200,25 @@ def _refused(seen: Observations) -> Iterator[str]:
         if matching:
             yield _differs(node_id, {us, *matching}, rejection)
         else:
-            advice = f"; {_TLS_ON_ONE_SIDE}" if rejection.has_tls_on_one_side else ""
-            yield f"{us} and {node_id} do not match, so one of them is misconfigured: {rejection.reason}{advice}"
+            advice = f"; {_TLS_ON_ONE_SIDE}" if rejection.code is Refused.TLS_ON_ONE_SIDE else ""
+            yield f"{us} and {node_id} do not match, so one of them is misconfigured: {rejection}{advice}"
     for node_id, rejection in sorted(seen.refused_by.items()):
-        if rejection.cause not in _REMEDIES:
-            yield f"{node_id} refuses {us}: {rejection.reason}"
+        if rejection.code not in _REMEDIES:
+            yield f"{node_id} refuses {us}: {rejection}"
     without_disk = _without_disk(seen)
     for node_id, rejection in sorted(seen.refused.items()):
-        reason = rejection.reason
-        if rejection.cause is Cause.WRONG_ADDRESS:
+        reason = str(rejection)
+        if rejection.code is Refused.ADDRESS:
             yield f"{us} has the wrong address for {node_id}: {reason}; check members= on {us}, or where {node_id} runs"
         elif node_id in matching:
             yield f"a second process connected to {us} as {node_id}, and was refused: {reason}"
-        elif rejection.cause not in _REMEDIES and node_id not in without_disk:
+        elif rejection.code not in _REMEDIES and node_id not in without_disk:
             yield f"{us} refuses {node_id}: {reason}"
 
 
-def _differs(node_id: str, others: Iterable[str], rejection: Rejection) -> str:
-    remedy = _TLS_ON_ONE_SIDE if rejection.has_tls_on_one_side else _REMEDIES[rejection.cause].format(node_id)
-    return f"{node_id} is configured differently from {_listed(others)}: {remedy}; {rejection.reason}"
+def _differs(node_id: str, others: Iterable[str], rejection: Refusal) -> str:
+    remedy = _REMEDIES[rejection.code].format(node_id)
+    return f"{node_id} is configured differently from {_listed(others)}: {remedy}; {rejection}"
 
 
 def _joint(seen: Observations) -> Iterator[str]:
@@ -512,30 +512,31 @@ _RULES: Final[tuple[Callable[[Observations], Iterable[str]], ...]] = (
 # -- members that are configured differently ---------------------------------------------------------------------------
 
 
-_REMEDIES: Final = {
-    Cause.WRONG_CLUSTER: (
-        "start {0} with the same members= and cluster_name as the others, and not with another cluster's data_dir"
-    ),
-    Cause.TLS: "give {0} a certificate for its node id, signed by the CA that the others trust (tls=)",
-    Cause.SECRET: "give {0} the secret that the others use (secret=, or REPLIKV_SECRET)",
-}
-"""How to fix the misconfigured member, for each cause that is a configuration mismatch."""
-
 _TLS_ON_ONE_SIDE: Final = (
     "only one side uses TLS (tls=), or they have no TLS version in common; if you are turning TLS on or off, restart"
     " the remaining hosts without waiting for each to become ready"
 )
 
+_REMEDIES: Final = {
+    Refused.CLUSTER: (
+        "start {0} with the same members= and cluster_name as the others, and not with another cluster's data_dir"
+    ),
+    Refused.TLS_ON_ONE_SIDE: _TLS_ON_ONE_SIDE,
+    Refused.CERTIFICATE: "give {0} a certificate for its node id, signed by the CA that the others trust (tls=)",
+    Refused.SECRET: "give {0} the secret that the others use (secret=, or REPLIKV_SECRET)",
+}
+"""How to fix the misconfigured member, for each cause that is a configuration mismatch."""
 
-def _mismatches(seen: Observations) -> dict[str, Rejection]:
+
+def _mismatches(seen: Observations) -> dict[str, Refusal]:
     """Return the members that cannot connect to this peer because either side is misconfigured."""
     rejections = {**seen.refused, **seen.refused_by}
-    return {node_id: rejections[node_id] for node_id in sorted(rejections) if rejections[node_id].cause in _REMEDIES}
+    return {node_id: rejections[node_id] for node_id in sorted(rejections) if rejections[node_id].code in _REMEDIES}
 
 
 def _misdialed(seen: Observations) -> list[str]:
     """Return the members whose configured address leads to a different member."""
-    return [node_id for node_id, rejection in seen.refused.items() if rejection.cause is Cause.WRONG_ADDRESS]
+    return [node_id for node_id, rejection in seen.refused.items() if rejection.code is Refused.ADDRESS]
 
 
 def _without_disk(seen: Observations) -> set[str]:
@@ -543,7 +544,7 @@ def _without_disk(seen: Observations) -> set[str]:
 
     Without a quorum, they cannot rejoin.
     """
-    emptied = {node_id for node_id, rejection in seen.refused.items() if rejection.cause is Cause.WRONG_INCARNATION}
+    emptied = {node_id for node_id, rejection in seen.refused.items() if rejection.code is Refused.INCARNATION}
     return {node_id for _, _, missing in _lost_majorities(seen) if missing <= emptied for node_id in missing}
 
 
@@ -554,7 +555,7 @@ def _is_misconfigured(seen: Observations) -> bool:
     least two other members and matches none.
     """
     mismatches = _mismatches(seen)
-    if seen.certificate_is_rejected and any(each.cause is Cause.TLS for each in mismatches.values()):
+    if seen.certificate_is_rejected and any(each.code in TLS_CODES for each in mismatches.values()):
         return True
     matching = {contact.node_id for contact in seen.contacts if contact.connected} - mismatches.keys()
     return bool(mismatches) and len(mismatches) + len(_misdialed(seen)) > 1 and not matching

@@ -21,7 +21,6 @@ from replikv.process.logs import get_logger
 from replikv.raft.membership import Membership
 from replikv.raft.progress import Progress
 from replikv.raft.roles import Role
-from replikv.transport.refusals import Rejection
 
 __all__ = ["HealthTracker"]
 
@@ -219,11 +218,11 @@ class HealthTracker:
             other_leases=len(leases) - len(leases.key_leases),
             leases_max=driver.replica.cluster_settings.limits.leases,
             refused_by={
-                node_id: Rejection.parse(reason)
-                for node_id, reason in runtime.refusals.items()
+                node_id: refusal
+                for node_id, refusal in runtime.refusals.items()
                 if node_id in runtime.address_book.dialed
             },
-            refused={node_id: Rejection.parse(reason) for node_id, reason in runtime.rejections().items()},
+            refused=runtime.rejections(),
             unapplied_entries=max(0, raft.log.committed - driver.applier.index),
             unapplied_s=now - self._applied_at,
             stall_s=self._stall.size,

@@ -122,7 +122,10 @@ class Monitor:
             return [str(exc)]
 
     def notices(self) -> list[str]:
-        """Return this peer's notices, or none while its event loop is blocked, which :meth:`doctor` reports."""
+        """Return this peer's notices. Some are missing while its event loop is blocked, as :meth:`doctor` reports."""
+        return self._supervisor.transport_notices() + self._worker_notices()
+
+    def _worker_notices(self) -> list[str]:
         thread, timeout_s = self._access.thread, self._settings.election_timeout_s
 
         def read() -> list[str]:

@@ -5,7 +5,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
 from replikv.peer.membership.description import MemberKind
-from replikv.transport.refusals import Rejection
+from replikv.transport.refusals import Refusal
 
 __all__ = ["Contact", "Divergence", "FollowerLag", "Observations", "SnapshotSending"]
 
@@ -117,9 +117,9 @@ class Observations:
     """How long a member may be disconnected before it is reported, to allow for a planned restart."""
     followers: Collection[FollowerLag] = ()
     """The replication progress of every other member. Only set on the leader."""
-    refused_by: Mapping[str, Rejection] = field(default_factory=dict)
+    refused_by: Mapping[str, Refusal] = field(default_factory=dict)
     """Members that reject this peer, by node id."""
-    refused: Mapping[str, Rejection] = field(default_factory=dict)
+    refused: Mapping[str, Refusal] = field(default_factory=dict)
     """Members that this peer rejects, by node id."""
     certificate_is_rejected: bool = False
     """Whether this peer knows that its own certificate makes new connections fail."""

@@ -43,6 +43,7 @@ __all__ = [
     "Moved",
     "Refusal",
     "SnapshotHeader",
+    "Stopping",
     "decode",
     "encode_digest",
     "encode_forwarded",
@@ -54,6 +55,7 @@ __all__ = [
     "encode_moved",
     "encode_refusal",
     "encode_snapshot_header",
+    "encode_stopping",
 ]
 
 
@@ -80,6 +82,7 @@ class FrameKind(enum.IntEnum):
     DIGEST = 35
     FRAGMENT = 36
     LOAD = 37
+    STOPPING = 38
     LEASE_REQUESTS = 40
     LEASE_RESPONSES = 41
     SNAPSHOT_HEADER = 64
@@ -120,6 +123,10 @@ class LoadReport(NamedTuple):
     term: int
     percent: int = 0
     """The CPU usage of the sender's application, as a percentage of one core."""
+
+
+class Stopping(NamedTuple):
+    """A voter's notice to the leader that it is shutting down (see leases/handover.py)."""
 
 
 class Digest(NamedTuple):
@@ -177,6 +184,7 @@ type Content = (
     | Refusal
     | Moved
     | LoadReport
+    | Stopping
     | Digest
     | Fragment
     | LeaseRequests
@@ -295,6 +303,11 @@ def encode_moved(moved: Moved) -> bytes:
 def encode_load(load: LoadReport) -> bytes:
     """Encode a :class:`LoadReport` frame."""
     return _LOAD.pack(FrameKind.LOAD, load.kind, load.term, load.percent)
+
+
+def encode_stopping() -> bytes:
+    """Encode a :class:`Stopping` frame."""
+    return bytes([FrameKind.STOPPING])
 
 
 def encode_digest(digest: Digest) -> bytes:
@@ -496,6 +509,10 @@ def _decode_load(frame: bytes, _sender: str, _to: str) -> LoadReport:
     return LoadReport(kind, term, percent)
 
 
+def _decode_stopping(_frame: bytes, _sender: str, _to: str) -> Stopping:
+    return Stopping()  # a later release may append fields
+
+
 def _decode_digest(frame: bytes, _sender: str, _to: str) -> Digest:
     _, made, position, state, machine = _DIGEST.unpack_from(frame)  # frames in other digest formats may be longer
     return Digest(made, position, StateDigest(state, machine))
@@ -551,6 +568,7 @@ _DECODERS: Final[Mapping[int, Callable[[bytes, str, str], Content]]] = {
     FrameKind.REFUSAL: _decode_refusal,
     FrameKind.MOVED: _decode_moved,
     FrameKind.LOAD: _decode_load,
+    FrameKind.STOPPING: _decode_stopping,
     FrameKind.DIGEST: _decode_digest,
     FrameKind.FRAGMENT: _decode_fragment,
     FrameKind.LEASE_REQUESTS: _decode_lease_requests,

@@ -16,7 +16,7 @@ from replikv.raft.membership import MembershipChange
 from replikv.raft.stable import MemoryStorage
 from replikv.testing.simulator.world import violated
 from replikv.transport.base import Hello
-from replikv.transport.refusals import FOR_SILENCE, Refused
+from replikv.transport.refusals import Refusal, Refused, Removal
 
 __all__ = ["changes_after", "check_refusals", "foreign_hello"]
 
@@ -41,10 +41,11 @@ def check_refusals(admission: Admission, log: MemoryStorage) -> None:
     """Check that the peer would refuse a wiped member, another cluster's member, a clone and a removed member."""
     own, members = admission.hello(), admission.membership.members
 
-    def expect(invariant: str, word: Refused, hello: Hello) -> str:
-        if not (reason := admission._refusal(hello) or "").startswith(word):
-            violated(invariant, f"{own.node_id} would answer {hello} with {reason or 'an admission'} instead of {word}")
-        return reason
+    def expect(invariant: str, code: Refused, hello: Hello) -> Refusal | None:
+        if (refusal := admission._refusal(hello)) is None or refusal.code is not code:
+            answer = refusal or "an admission"
+            violated(invariant, f"{own.node_id} would answer {hello} with {answer} instead of {code}")
+        return refusal
 
     bound = {node_id for node_id, record in members.items() if record.incarnation}
     for change in changes_after(log, admission.applied_index):
@@ -62,7 +63,8 @@ def check_refusals(admission: Admission, log: MemoryStorage) -> None:
     removed_member = dataclasses.replace(
         own, node_id="forgotten", incarnation="old", bound_index=admission.applied_index
     )
-    if admission.applied_index and FOR_SILENCE in expect("removed members stay out", Refused.REMOVED, removed_member):
+    refusal = expect("removed members stay out", Refused.REMOVED, removed_member) if admission.applied_index else None
+    if refusal is not None and refusal.removal is Removal.SILENT:
         violated(
             "removed members stay out", f"{own.node_id} would let a peer rejoin without knowing why it was removed"
         )

@@ -7,8 +7,6 @@ import trio
 from support.clusters import running
 from support.polling import until
 
-from replikv.transport.refusals import FOR_SILENCE
-
 
 async def test_doctor_advises_recovery_after_two_disks_are_lost(autojump_clock, tmp_path):
     lost = ["certificates-1", "same secret"]
@@ -27,7 +25,7 @@ async def test_doctor_advises_recovery_after_two_disks_are_lost(autojump_clock, 
 
 @pytest.mark.parametrize("is_partitioned", [False, True])
 async def test_a_member_that_an_operator_removes_does_not_rejoin(autojump_clock, tmp_path, is_partitioned):
-    async with running([f"{FOR_SILENCE} {number}" for number in range(3)], disks=tmp_path) as peers:
+    async with running([f"it was silent for too long {number}" for number in range(3)], disks=tmp_path) as peers:
         leader = await peers.leader()
         await trio.sleep(2)
         name = peers.without(leader)[0].status().node_id

@@ -9,14 +9,14 @@ from replikv import RemovedError, UpgradeRequiredError, WrongClusterError
 from replikv.peer.bootstrap import rejoining
 from replikv.peer.bootstrap.rejoining import Decision, Rejoin, Situation
 from replikv.peer.membership.voters import MemberState, plan_removals
-from replikv.transport.refusals import FOR_SILENCE, FORGOTTEN, Refused
+from replikv.transport.refusals import Refusal, Refused, Removal
 
 FACTS = [field.name for field in dataclasses.fields(Situation)]
 SITUATIONS = [
     Situation(**dict(zip(FACTS, values, strict=True))) for values in itertools.product((False, True), repeat=len(FACTS))
 ]
-SILENT = f"{Refused.REMOVED}: {FOR_SILENCE}"
-REASONS = [*Refused, SILENT, "not authenticated: removed"]
+SILENT = "removed as silent"
+REASONS = {code: Refusal(code, "") for code in Refused} | {SILENT: Refusal(Refused.REMOVED, "", Removal.SILENT)}
 
 REFUSALS = [
     # (reason or any, facts that hold or with "-" do not, outcome); the first row that fits counts.
@@ -61,10 +61,10 @@ def test_each_refusal_has_the_outcome_in_the_table(offset: int) -> None:
         facts = {fact if getattr(situation, fact) else f"-{fact}" for fact in FACTS}
         facts |= {"recognized" if recognized else "-recognized", "bound" if bound else "-bound"}
         rows = [row for row, required in conditions if required <= facts]
-        for reason in REASONS:
+        for reason, refusal in REASONS.items():
             row = next(row for row in rows if row[0] in (None, reason))
             used.add(row)
-            decision = rejoining.decide_on_refusal(situation, reason, reason, recognized=recognized, bound=bound)
+            decision = rejoining.decide_on_refusal(situation, refusal, reason, recognized=recognized, bound=bound)
             assert row[2] == outcome(decision), facts
     assert set(REFUSALS) == used
 
@@ -74,8 +74,8 @@ def test_an_unrecognized_peer_cannot_make_a_member_with_a_leader_rejoin_or_stop(
     for situation in SITUATIONS:
         if situation.unused or situation.bootstrapping or situation.leaderless or situation.alone:
             continue
-        for reason in REASONS:
-            assert rejoining.decide_on_refusal(situation, reason, reason, recognized=False, bound=True) is None
+        for reason, refusal in REASONS.items():
+            assert rejoining.decide_on_refusal(situation, refusal, reason, recognized=False, bound=True) is None
         assert not rejoining.should_dial_back(situation, recognized=False)
         assert None is rejoining.decide_on_existing_cluster(situation, "x")
         assert None is rejoining.decide_on_other_cluster(situation, "x")
@@ -113,8 +113,8 @@ def test_a_peer_removed_for_an_unknown_reason_may_rejoin_at_startup() -> None:
     """
     for each in SITUATIONS:
         joins = (each.expires or each.replaces) and each.may_join and not (each.has_known_leader and each.has_caught_up)
-        expected = "joins" if joins else outcome(rejoining.decide_on_removal(each, ""))
-        assert expected == outcome(rejoining.decide_on_removal(each, FORGOTTEN))
+        expected = "joins" if joins else outcome(rejoining.decide_on_removal(each, Removal.REQUESTED, ""))
+        assert expected == outcome(rejoining.decide_on_removal(each, Removal.FORGOTTEN, ""))
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from replikv.storage.base import Identity
 from replikv.storage.memory import VolatileStorage
 from replikv.transport.base import Hello
 from replikv.transport.memory import MemoryTransport
-from replikv.transport.refusals import Refused
+from replikv.transport.refusals import Refusal, Refused
 
 US = Identity("cluster", "a", "a1", "host-a:1", "host-a:1")
 
@@ -49,9 +49,8 @@ def hello(
     )
 
 
-def word(reason: str | None) -> str | None:
-    """What the refusal begins with."""
-    return None if reason is None else reason.partition(":")[0]
+def word(refusal: Refusal | None) -> Refused | None:
+    return None if refusal is None else refusal.code
 
 
 def test_the_cluster_id_depends_on_the_node_ids_and_name_but_not_their_order() -> None:
@@ -171,7 +170,8 @@ async def test_a_peer_that_starts_knows_the_bindings_in_its_log(incarnation: str
     storage.initialize(US, SnapshotMetadata(0, 0, membership()))
     storage.image.append([Entry(1, 1, b""), binding(2, "b1"), Entry(3, 1, b"")])
     peer = Peer(Supervisor(storage, MemoryTransport(), PeerConfig(settings=Settings(), listen="memory-a")))
-    assert refused == word(peer.supervisor.connections.admit(hello(incarnation=incarnation, version="0.7.0")))
+    reason = peer.supervisor.connections.admit(hello(incarnation=incarnation, version="0.7.0"))
+    assert refused == word(reason and Refusal.from_wire(reason))
 
 
 @pytest.mark.parametrize(

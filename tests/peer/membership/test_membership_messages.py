@@ -80,7 +80,9 @@ def test_the_wire_format_is_fixed() -> None:
     )
     assert encode_request(CompareRequest("c")) == b'A{"cluster_id":"c","kind":"compare"}'
     assert encode_answer(Accepted(7, "c")) == b'B{"cluster_id":"c","index":7,"kind":"accepted"}'
-    assert encode_answer(Denied(Denial.LATER, "why")) == b'B{"denial":"later","kind":"denied","reason":"why"}'
+    assert (
+        encode_answer(Denied(Denial.LATER, "why")) == b'B{"denial":"later","kind":"denied","reason":"[code=other] why"}'
+    )
 
 
 # -- hostile bytes -----------------------------------------------------------------------------------------------------

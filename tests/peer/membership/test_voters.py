@@ -308,7 +308,7 @@ def test_voters_are_spread_over_the_zones(states: Sequence[MemberState], voters_
         pytest.param(
             (voter("a"), voter("b", 9.0), voter("c", math.inf)),
             "ab",
-            "no change can be committed, not even with force=True: 1 of 3 voters are alive (2 needed), and b, c are"
+            "no change can be committed, not even a forced one: 1 of 3 voters are alive (2 needed), and b, c are"
             " down (nothing was heard from b for 9.0 s; nothing was ever heard from c): bring back at least 1 of"
             " them first",
             id="no quorum now",
@@ -316,7 +316,7 @@ def test_voters_are_spread_over_the_zones(states: Sequence[MemberState], voters_
         pytest.param(
             (voter("a"), voter("b", 9.0)),
             "a",
-            "no change can be committed, not even with force=True: 1 of 2 voters are alive (2 needed), and b is down"
+            "no change can be committed, not even a forced one: 1 of 2 voters are alive (2 needed), and b is down"
             " (nothing was heard from b for 9.0 s): bring back at least 1 of them first",
             id="no quorum now, also to remove a member that is down",
         ),
@@ -332,7 +332,8 @@ def test_a_change_that_would_cost_the_quorum_is_refused(
     states: Sequence[MemberState], voters_after: str, expected: str | None
 ) -> None:
     """The message says which members are down, how many must be alive, and what to do."""
-    assert expected == quorum_risk(states, voters_after, alive_within_s=ALIVE_WITHIN_S)
+    risk = quorum_risk(states, voters_after, alive_within_s=ALIVE_WITHIN_S)
+    assert expected == (risk and str(risk))
 
 
 # -- properties --------------------------------------------------------------------------------------------------------

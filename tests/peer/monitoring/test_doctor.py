@@ -9,7 +9,7 @@ import pytest
 from replikv.peer.monitoring.doctor import BEHIND_ENTRIES, diagnose
 from replikv.peer.monitoring.observations import Contact, Divergence, FollowerLag, Observations, SnapshotSending
 from replikv.settings import Settings
-from replikv.transport.refusals import Rejection
+from replikv.transport.refusals import Refusal
 
 WELL = Observations(
     node_id="a",
@@ -36,7 +36,7 @@ START_BOTH = "start them, or repair the network between them and a"
 
 
 def rejections(reasons):
-    return {node_id: Rejection.parse(reason) for node_id, reason in reasons.items()}
+    return {node_id: Refusal.from_wire(reason) for node_id, reason in reasons.items()}
 
 
 def contacts(*, cut: str = "", silent: str = "", silent_s: float = 9.0, well: str = "") -> tuple[Contact, ...]:

@@ -23,7 +23,7 @@ def admit_a_peer_that_has_lost_its_disk(patch: Patch) -> None:
 
     def replacement(self: Admission, hello: Hello) -> str | None:
         reason: str | None = original(self, hello)
-        return None if reason and reason.startswith(Refused.INCARNATION) else reason
+        return None if reason and reason.code is Refused.INCARNATION else reason
 
     original = patch.set(Admission, "_refusal", replacement)
     patch.set(Admission, "is_superseded", lambda self, node_id: False)

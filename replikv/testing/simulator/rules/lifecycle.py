@@ -20,7 +20,7 @@ from replikv.testing.simulator.oracle import ObservedNode, describe
 from replikv.testing.simulator.process import Process
 from replikv.testing.simulator.rules.hooks import Checks, host_of, node_of
 from replikv.testing.simulator.world import violated
-from replikv.transport.refusals import FORGOTTEN
+from replikv.transport.refusals import Removal
 
 __all__ = ["LifecycleChecks"]
 
@@ -96,7 +96,8 @@ class LifecycleChecks(Checks):
         heard = oracle.leaderless_s(node) < lately_s and not self._options.clock_jumps
         if oracle.removed.get(node.node_id):
             self._world.counts["members that returned after being removed as unresponsive"] += 1
-            if isinstance(decision, RemovedError) and FORGOTTEN not in str(decision):
+            forgotten = [each for each in decisions._runtime.refusals.values() if each.removal is Removal.FORGOTTEN]
+            if isinstance(decision, RemovedError) and not any(str(each) in str(decision) for each in forgotten):
                 violated(
                     "membership stability",
                     f"{node.node_id} was removed as unresponsive, but stopped instead of rejoining: {decision}",
