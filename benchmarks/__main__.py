@@ -29,6 +29,7 @@ from benchmarks.options import add_common_options, scratch_directory
 from benchmarks.reads import measure_reads
 from benchmarks.restart import measure_restart
 from benchmarks.results import Section
+from benchmarks.secret import measure_secret
 from benchmarks.service import Effort, measure_service
 from benchmarks.simulator import measure_simulator
 from benchmarks.startup import measure_startup
@@ -98,6 +99,11 @@ def _features(directory: Path, given: argparse.Namespace) -> Sequence[Section]:
 def _expiry(directory: Path, given: argparse.Namespace) -> Sequence[Section]:
     seconds, rounds = (1, 1) if given.quick else (4, 3)
     return [measure_expiry(directory, seconds=given.seconds or seconds, rounds=given.rounds or rounds)]
+
+
+def _secret(directory: Path, given: argparse.Namespace) -> Sequence[Section]:
+    rounds, megabytes = (2, 5) if given.quick else (11, 50)
+    return [measure_secret(directory, given.baseline, rounds=given.rounds or rounds, megabytes=megabytes)]
 
 
 def _guard(directory: Path, given: argparse.Namespace) -> Sequence[Section]:
@@ -214,6 +220,7 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
         functools.partial(_compare, ("gateway", "etcd"), ["put", "get"]),
     ),
     "frames": Benchmark("frames between two transports: plain, with a secret, with TLS", _frames),
+    "secret": Benchmark("puts and a snapshot transfer with a shared secret; use with --baseline", _secret),
     "guard": Benchmark("CI check that fails if puts are far slower than the bare pipeline", _guard),
     "simulator": Benchmark("CPU time per simulated minute, for bare Raft cores and chaos runs", _simulator),
 }

@@ -11,6 +11,7 @@ from benchmarks.children import ChildFailedError
 from benchmarks.deployment import deployments
 from benchmarks.expiry import measure_expiry
 from benchmarks.memory import measure_memory
+from benchmarks.secret import measure_secret
 from benchmarks.service import Effort, measure_service
 from benchmarks.systems import SYSTEMS
 from benchmarks.workers import measure_workers
@@ -48,6 +49,13 @@ def test_writes_with_a_ttl_are_measured_beside_plain_puts(tmp_path):
 
     assert 2 * ["put", "rate limiter", "deduplication"] == [row["operation"] for row in rows]
     assert all(row["calls per second"] > 0 for row in rows)
+
+
+def test_puts_and_a_snapshot_transfer_are_measured_with_a_secret(tmp_path):
+    rows = measure_secret(tmp_path, None, rounds=1, megabytes=1).json()["rows"]
+
+    assert ["a put", "64 puts at once", "joining with a 1 MB snapshot"] == [row["operation"] for row in rows]
+    assert all(row["replikv"] > 0 for row in rows)
 
 
 def test_a_baseline_runs_its_own_version_and_a_failure_kills_all_workers(tmp_path: Path) -> None:

@@ -1,0 +1,45 @@
+"""The worker process for ``secret.py``. It uses only the public API, so that it also runs with an earlier release."""
+
+import asyncio
+import os
+import time
+from typing import Final
+
+from benchmarks.children import Commands
+from benchmarks.deployment_child import VALUE, Worker
+from replikv.aio import Cluster
+
+__all__ = ["IN_FLIGHT", "SecretWorker"]
+
+IN_FLIGHT: Final = 64
+FILL_VALUE_BYTES: Final = 50_000
+
+
+class SecretWorker(Worker):
+    """A worker that also makes concurrent puts, and starts a new member."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        super().__init__(cluster)
+        self.operations["puts"] = lambda: asyncio.gather(
+            *(cluster.store.put(f"k/{number}", VALUE) for number in range(IN_FLIGHT))
+        )
+
+    def commands(self) -> Commands:
+        """Return the commands by name."""
+        return {**super().commands(), "fill": self.fill, "join": self.join}
+
+    async def fill(self, megabytes: int) -> None:
+        """Add this much incompressible data to the map."""
+        for number in range(megabytes * 1_000_000 // FILL_VALUE_BYTES):
+            await self.cluster.store.put(f"fill/{number}", os.urandom(FILL_VALUE_BYTES))
+
+    async def join(self, address: str) -> float:
+        """Return the seconds that an in-memory learner takes to receive the map from the leader, and to be ready."""
+        status = self.cluster.status()
+        leader = status.members[status.leader].address
+        began = time.monotonic()
+        async with Cluster("newcomer", address=address, join=[leader], learner=True) as newcomer:
+            await newcomer.wait_ready()
+            taken_s = time.monotonic() - began
+            await newcomer.leave()
+        return taken_s
