@@ -202,7 +202,7 @@ class Link(abc.ABC):
             elif isinstance(exc, DeclinedError):
                 declined = exc.reason
             elif isinstance(exc, UnauthenticatedError):  # receivers must not mistake this for an authenticated refusal
-                refused = UNAUTHENTICATED + Refusal(exc.code, error).to_wire()
+                refused = f"{UNAUTHENTICATED}: {Refusal(exc.code, error).to_wire()}"
         finally:
             was_up = self._up_since is not None
             held_s = self._down()

@@ -47,8 +47,8 @@ class Removal(enum.StrEnum):
 
 TLS_CODES: Final = frozenset({Refused.CERTIFICATE, Refused.TLS_ON_ONE_SIDE})
 
-UNAUTHENTICATED: Final = "not authenticated: "
-"""The prefix that a transport adds to a failed authentication, so that the receiver does not act on what follows."""
+UNAUTHENTICATED: Final = "not authenticated"
+"""How a transport starts the reason for a failed authentication, so that the receiver does not act on the rest."""
 
 INCARNATION_CHARACTERS: Final = 8
 """How much of an incarnation identifies it in a refusal."""
@@ -102,7 +102,8 @@ class Refusal:
 
         Invariant: a reason that is not authenticated has no code that makes a peer stop, rejoin or recover.
         """
-        claimed = reason.removeprefix(UNAUTHENTICATED)
+        is_trusted = not reason.startswith(UNAUTHENTICATED)
+        claimed = reason if is_trusted else reason.removeprefix(UNAUTHENTICATED).lstrip(": ")
         if tagged := _TAGGED.fullmatch(claimed):
             fields = dict(parse_qsl(tagged[1]))
             text = prose.without_additions(fields, tagged[2])
@@ -115,7 +116,8 @@ class Refusal:
             Removal(removal) if removal in Removal else Removal.REQUESTED,
             fields.get("incarnation", ""),
         )
-        if claimed == reason:
+        if is_trusted:
             return refusal
+        shown = f"{UNAUTHENTICATED}: {refusal}" if tagged else reason
         is_credentials = refusal.code is Refused.SECRET or refusal.code in TLS_CODES
-        return cls(refusal.code if is_credentials else Refused.OTHER, f"{UNAUTHENTICATED}{refusal}")
+        return cls(refusal.code if is_credentials else Refused.OTHER, shown)

@@ -18,7 +18,7 @@ from replikv.transport.base import Hello
 from replikv.transport.certificates import Validity
 from replikv.transport.refusals import Refusal, Refused
 from replikv.transport.tls_files import Loaded, TlsFiles, has_ca, load_ca, load_certificate, reloaded
-from replikv.transport.wire import PeerConnectionError, RenewalNeededError, UnauthenticatedError
+from replikv.transport.wire import CertificateError, PeerConnectionError, RenewalNeededError, UnauthenticatedError
 
 __all__ = [
     "HOST",
@@ -91,11 +91,11 @@ class TlsContexts:
         return TlsSession(self._contexts()[0], None, names=self._names)
 
     def dial(self, host: str) -> TlsSession:
-        """Create a session for dialing ``host``. Raises UnauthenticatedError, as for a name that is not valid."""
+        """Create a session for dialing ``host``. Raises CertificateError, as for a name that is not valid."""
         try:
             return TlsSession(self._contexts()[1], host, names=self._names)
         except (ValueError, ssl.SSLError) as exc:
-            raise UnauthenticatedError(f"no certificate can match the name {host!r}: {exc}") from exc
+            raise CertificateError(f"no certificate can match the name {host!r}: {exc}") from exc
 
     def reload(self, hello: Hello) -> Loaded | None:
         """Load the files, if any, for the peer with this hello. Blocks, and raises what :func:`reloaded` does."""
@@ -199,7 +199,7 @@ def complete_handshake(accepting: TlsSession, dialing: TlsSession, hello: Hello 
     """
     _exchange(accepting, dialing, until=(accepting, dialing))
     if hello is not None and isinstance(refusal := accepting.identify(hello), Refusal):
-        raise UnauthenticatedError(refusal.text)
+        raise CertificateError(refusal.text)
     validities = filter(None, (dialing.validity(), accepting.validity()))
     return min(validities, key=lambda validity: validity.end, default=None)
 
@@ -251,7 +251,7 @@ def _exchange(accepting: TlsSession, dialing: TlsSession, *, until: tuple[TlsSes
         answered = side.outgoing()
         if all(session.established for session in until):
             return
-    raise UnauthenticatedError("the TLS handshake did not finish")
+    raise CertificateError("the TLS handshake did not finish")
 
 
 class TlsSession:
@@ -361,7 +361,7 @@ def name_mismatch(node_id: str, names: str) -> Refusal:
 def _tls_error(exc: ssl.SSLError) -> UnauthenticatedError:
     reason = exc.reason or str(exc)
     if isinstance(exc, ssl.SSLCertVerificationError):
-        error = RenewalNeededError if exc.verify_code in DATE_ERRORS else UnauthenticatedError
+        error = RenewalNeededError if exc.verify_code in DATE_ERRORS else CertificateError
         return error(f"the remote peer's certificate was rejected: {exc.verify_message}")
     if reason.endswith("ALERT_CERTIFICATE_EXPIRED"):
         return RenewalNeededError(f"the remote peer rejected our certificate, which has expired: {reason}")
@@ -372,5 +372,5 @@ def _tls_error(exc: ssl.SSLError) -> UnauthenticatedError:
             f"the remote peer rejected our certificate or our TLS configuration: {reason}", code
         )
     if "PEER_DID_NOT_RETURN_A_CERTIFICATE" in reason:
-        return UnauthenticatedError("the remote peer sent no certificate")
-    return UnauthenticatedError(f"the TLS handshake with the remote peer failed: {reason}")
+        return CertificateError("the remote peer sent no certificate")
+    return CertificateError(f"the TLS handshake with the remote peer failed: {reason}")

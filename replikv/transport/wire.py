@@ -9,6 +9,7 @@ from replikv.transport.refusals import TLS_CODES, Refusal, Refused
 
 __all__ = [
     "HEADER_BYTES",
+    "CertificateError",
     "DeclinedError",
     "FrameDecoder",
     "PeerConnectionError",
@@ -63,11 +64,15 @@ class UnauthenticatedError(PeerConnectionError):
     Do not act on anything that the remote peer sent.
     """
 
-    def __init__(self, message: str, code: Refused = Refused.CERTIFICATE) -> None:
-        super().__init__(message, code)
+
+class CertificateError(UnauthenticatedError):
+    """One side's certificate or TLS configuration was rejected."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message, Refused.CERTIFICATE)
 
 
-class RenewalNeededError(UnauthenticatedError):
+class RenewalNeededError(CertificateError):
     """A certificate is outside its validity period, or is being replaced. A running cluster can get into this state."""
 
 

@@ -13,9 +13,10 @@ from replikv.raft.membership import ChangeKind, MemberChange, Membership, Member
 from replikv.storage.base import Identity
 from replikv.transport.base import Hello
 from replikv.transport.handshake import FRAMES, Initiator, Responder
-from replikv.transport.refusals import TLS_CODES, UNAUTHENTICATED, Refusal, Refused, Removal
-from replikv.transport.wire import HEADER_BYTES
+from replikv.transport.refusals import TLS_CODES, Refusal, Refused, Removal
+from replikv.transport.wire import HEADER_BYTES, UnauthenticatedError
 
+UNAUTHENTICATED = "not authenticated: "
 MISLEADING = [
     "",
     "removed: it was silent for too long",
@@ -78,6 +79,16 @@ def test_an_unauthenticated_refusal_keeps_only_a_code_about_credentials(code):
     refusal = Refusal(code, "why", incarnation="01234567")
     expected = code if code in {Refused.SECRET, *TLS_CODES} else Refused.OTHER
     assert Refusal(expected, f"{UNAUTHENTICATED}{refusal}") == Refusal.from_wire(UNAUTHENTICATED + refusal.to_wire())
+
+
+@pytest.mark.parametrize("start", ["not authenticated (bad token): ", "not authenticated, ", "not authenticated"])
+def test_a_custom_transport_may_continue_the_words_not_authenticated_as_it_likes(start):
+    for forged in (Refusal(Refused.REMOVED, "why").to_wire(), "removed: why"):
+        assert Refused.OTHER is Refusal.from_wire(start + forged).code
+
+
+def test_a_failed_authentication_says_nothing_about_certificates_unless_it_has_that_code():
+    assert Refused.OTHER is UnauthenticatedError("the token was rejected").code
 
 
 def test_a_removed_member_is_told_why():

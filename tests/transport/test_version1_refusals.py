@@ -4,8 +4,9 @@ import pytest
 from support.mixed_releases import release
 from support.releases import LATEST
 
-from replikv.transport.refusals import UNAUTHENTICATED, Refusal, Refused, Removal
+from replikv.transport.refusals import Refusal, Refused, Removal
 
+UNAUTHENTICATED = "not authenticated: "
 CODES = ["wrong-cluster", "wrong-incarnation", "node-id-taken", "removed", "machine-missing", "rejoining"]
 PHRASES = [
     "it was silent for too long",
@@ -48,9 +49,9 @@ WITHOUT_CODE = {
 @pytest.mark.parametrize("code", WITHOUT_CODE)
 def test_node_ids_do_not_affect_how_a_refusal_without_a_code_is_classified(code):
     for reason in (form.format(name) for form in WITHOUT_CODE[code] for name in AWKWARD_NAMES):
-        if not reason.startswith(UNAUTHENTICATED):
-            assert Refusal(code, reason) == Refusal.from_wire(reason)
         unauthenticated = Refused.OTHER if code is Refused.ADDRESS else code
+        expected = unauthenticated if reason.startswith("not authenticated") else code
+        assert Refusal(expected, reason) == Refusal.from_wire(reason)
         assert Refusal(unauthenticated, UNAUTHENTICATED + reason) == Refusal.from_wire(UNAUTHENTICATED + reason)
 
 
