@@ -171,7 +171,7 @@ class Connection(trio.abc.AsyncResource):
             data = await self._receive_raw(RECEIVE_BYTES_MAX)
             if not data:
                 raise ConnectionLostError(
-                    "the remote peer closed the connection during the TLS handshake", Refused.CERTIFICATE
+                    "the remote peer closed the connection during the TLS handshake", session.failure_code
                 )
             if data.startswith(MAGIC, HEADER_BYTES) and not isinstance(session, PskSession):
                 await self.send(REFUSAL_WITHOUT_TLS)
@@ -267,7 +267,7 @@ class Connection(trio.abc.AsyncResource):
                 return b""
             if not data and not plain:
                 raise ConnectionLostError(
-                    "the connection was closed without a TLS close_notify alert", Refused.CERTIFICATE
+                    "the connection was closed without a TLS close_notify alert", self._tls.failure_code
                 )
             self._plain = plain
         taken, self._plain = self._plain[:bytes_max], self._plain[bytes_max:]

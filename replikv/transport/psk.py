@@ -8,7 +8,8 @@ import ssl
 from typing import Final
 
 from replikv.errors import ConfigurationError
-from replikv.transport.tls import TlsSession
+from replikv.transport.refusals import Refused
+from replikv.transport.tls import FORK_GUARD, TlsSession
 from replikv.transport.wire import PeerConnectionError, ProtocolError
 
 __all__ = ["PskSession", "require_psk_support"]
@@ -20,7 +21,7 @@ CIPHER_SUITES: Final = "TLS_CHACHA20_POLY1305_SHA256:TLS_AES_128_GCM_SHA256"
 """The suites that use SHA-256, as an external key requires. ChaCha20 is preferred because it has no limit on the
 traffic under one key (RFC 8446, section 5.5), and a connection can last for years. AES is for FIPS mode."""
 
-_Context: Final = next(each for each in ssl.SSLContext.__mro__ if each.__module__ == "ssl")
+_Context: Final[type[ssl.SSLContext]] = next(each for each in ssl.SSLContext.__mro__ if each.__module__ == "ssl")
 """The standard library's own class. An application that uses truststore replaces ``ssl.SSLContext`` with a subclass
 that trusts the system's CAs and ignores pre-shared keys. That replacement, like gevent's, also breaks the setters of
 ``verify_mode`` and ``minimum_version`` on the original class, so neither is used here."""
@@ -35,6 +36,20 @@ def require_psk_support() -> None:
         )
 
 
+def _context(key: bytes, *, is_dialer: bool) -> ssl.SSLContext:
+    """Return a context for one connection, since its callback cannot tell connections apart."""
+    if is_dialer:
+        # This implies CERT_REQUIRED, and there are no CAs, so a listener cannot offer a certificate instead.
+        context = _Context(ssl.PROTOCOL_TLS_CLIENT)
+        context.set_psk_client_callback(lambda _hint: (IDENTITY, key))
+    else:
+        context = _Context(ssl.PROTOCOL_TLS_SERVER)
+        context.num_tickets = 0
+        context.set_psk_server_callback(lambda _identity: key)
+    context.set_ciphersuites(CIPHER_SUITES)
+    return context
+
+
 class PskSession(TlsSession):
     """The TLS session of a connection whose two sides have derived the same key.
 
@@ -42,17 +57,11 @@ class PskSession(TlsSession):
     ProtocolError, because the handshake has already shown that both sides have the right credentials.
     """
 
+    failure_code = Refused.OTHER
+
     def __init__(self, key: bytes, *, is_dialer: bool) -> None:
-        context: ssl.SSLContext
-        if is_dialer:
-            # This implies CERT_REQUIRED, and there are no CAs, so a listener cannot offer a certificate instead.
-            context = _Context(ssl.PROTOCOL_TLS_CLIENT)
-            context.set_psk_client_callback(lambda _hint: (IDENTITY, key))
-        else:
-            context = _Context(ssl.PROTOCOL_TLS_SERVER)
-            context.num_tickets = 0
-            context.set_psk_server_callback(lambda _identity: key)
-        context.set_ciphersuites(CIPHER_SUITES)
+        with FORK_GUARD.lock:
+            context = _context(key, is_dialer=is_dialer)
         super().__init__(context, IDENTITY if is_dialer else None, names=False)
 
     def do_handshake(self, data: bytes) -> PeerConnectionError | None:

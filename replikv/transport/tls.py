@@ -9,9 +9,10 @@ import contextlib
 import dataclasses
 import re
 import ssl
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from replikv.errors import ConfigurationError
+from replikv.process.forks import ForkGuard
 from replikv.process.threads import run_in_thread
 from replikv.transport.addresses import parse_address
 from replikv.transport.base import Hello
@@ -21,6 +22,7 @@ from replikv.transport.tls_files import Loaded, TlsFiles, has_ca, load_ca, load_
 from replikv.transport.wire import CertificateError, PeerConnectionError, RenewalNeededError, UnauthenticatedError
 
 __all__ = [
+    "FORK_GUARD",
     "HOST",
     "HOST_CERTIFICATE",
     "TlsContexts",
@@ -36,6 +38,13 @@ __all__ = [
 
 RECORD_BYTES_MAX: Final = 16 * 1024
 """The most plaintext in a TLS record (RFC 8446, section 5.1). One SSLObject.read call returns one record."""
+
+WRITE_BYTES_MAX: Final = 128 * 1024
+"""The most that is encrypted in one call. A session's buffer never shrinks, so this bounds what an idle one keeps."""
+
+FORK_GUARD: Final = ForkGuard()
+"""Held while a session is set up. OpenSSL then takes process-wide locks without the GIL, so a child that another thread
+forked at that moment would hang in its first use of TLS."""
 
 ROUNDS_MAX: Final = 4
 """The maximum number of round trips in a TLS handshake. It normally takes 2."""
@@ -257,9 +266,15 @@ def _exchange(accepting: TlsSession, dialing: TlsSession, *, until: tuple[TlsSes
 class TlsSession:
     """The TLS session of one connection. Invalid input causes a PeerConnectionError, but encryption never raises."""
 
+    failure_code: ClassVar = Refused.CERTIFICATE
+    """The likely cause if the remote peer hangs up without a TLS alert."""
+
     def __init__(self, context: ssl.SSLContext, host: str | None, *, names: bool) -> None:
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._object = context.wrap_bio(self._incoming, self._outgoing, server_side=host is None, server_hostname=host)
+        with FORK_GUARD.lock:
+            self._object = context.wrap_bio(
+                self._incoming, self._outgoing, server_side=host is None, server_hostname=host
+            )
         self.names = names
         """Whether the remote peer's certificate must match its node id."""
         self.established = False
@@ -271,7 +286,8 @@ class TlsSession:
         """
         self._incoming.write(data)
         try:
-            self._object.do_handshake()
+            with FORK_GUARD.lock:
+                self._object.do_handshake()
         except ssl.SSLWantReadError:
             return None
         except ssl.SSLError as exc:
@@ -288,9 +304,17 @@ class TlsSession:
     def encrypt(self, data: bytes) -> bytes | None:
         """Encrypt data for sending. Return None if the session is closed, in which case the next read reports why."""
         try:
-            self._object.write(data)
+            if len(data) <= WRITE_BYTES_MAX:
+                return self._write(data)
+            view = memoryview(data)
+            return b"".join(
+                [self._write(view[at : at + WRITE_BYTES_MAX]) for at in range(0, len(data), WRITE_BYTES_MAX)]
+            )
         except ssl.SSLError:
             return None
+
+    def _write(self, data: bytes | memoryview) -> bytes:
+        self._object.write(data)
         return self._outgoing.read()
 
     def decrypt(self, data: bytes) -> bytes | None:
