@@ -1,13 +1,14 @@
 """The worker process for ``secret.py``. It uses only the public API, so that it also runs with an earlier release."""
 
 import asyncio
+import contextlib
 import os
 import time
 from typing import Final
 
 from benchmarks.children import Commands
 from benchmarks.deployment_child import VALUE, Worker
-from replikv.aio import Cluster
+from replikv.aio import Cluster, ConfigurationError
 
 __all__ = ["IN_FLIGHT", "SecretWorker"]
 
@@ -41,5 +42,7 @@ class SecretWorker(Worker):
         async with Cluster("newcomer", address=address, join=[leader], learner=True) as newcomer:
             await newcomer.wait_ready()
             taken_s = time.monotonic() - began
-            await newcomer.leave()
+        if "newcomer" in self.cluster.status().members:
+            with contextlib.suppress(ConfigurationError):  # it has just removed itself
+                await self.cluster.remove_member("newcomer")
         return taken_s
