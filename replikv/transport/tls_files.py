@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
 from replikv.errors import AuthenticationError, ConfigurationError
+from replikv.process.forks import ForkGuard
 from replikv.process.variables import parse_boolean
 from replikv.transport.wire import RenewalNeededError
 
@@ -29,6 +30,9 @@ FILE_VARIABLES: Final = ("REPLIKV_TLS_CERT", "REPLIKV_TLS_KEY", "REPLIKV_TLS_CA"
 NAMES_VARIABLE: Final = "REPLIKV_TLS_NAMES"
 CHECK_HOSTNAME_VARIABLE: Final = "REPLIKV_TLS_CHECK_HOSTNAME"
 VARIABLES: Final = (*FILE_VARIABLES, NAMES_VARIABLE, CHECK_HOSTNAME_VARIABLE)
+
+_LOADING: Final = ForkGuard()
+"""Keeps forks out of OpenSSL, like ``tls.FORK_GUARD``. It is separate so that no handshake waits for a slow file."""
 
 _MISMATCHES: Final = frozenset({"KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED"})
 """OpenSSL's reasons for rejecting a private key that belongs to a different certificate."""
@@ -113,7 +117,8 @@ def reloaded(
     digests = files._digests()
     if current is not None and current.digests == digests:
         return current
-    new = load(files, digests)
+    with _LOADING.lock:
+        new = load(files, digests)
     if current is not None and (reason := objection(current, new)):
         raise WorseFilesError(f"the certificate in {files._cert!r} {reason}")
     return new
