@@ -94,7 +94,7 @@ class Refusal:
         if self.incarnation:
             fields["incarnation"] = self.incarnation[:INCARNATION_CHARACTERS]
         before, after = prose.additions(fields, self.text)
-        return f"{before}[{urlencode(fields)}] {self.text}{after}"
+        return f"{before}[{urlencode(fields, errors='replace')}] {self.text}{after}"
 
     @classmethod
     def from_wire(cls, reason: str) -> Refusal:
