@@ -237,8 +237,11 @@ async def test_a_relay_with_a_valid_certificate_cannot_get_between_peers_with_a_
         assert (secret is None) == (MARKER in seen)
 
 
-@pytest.mark.posix("uses socket files")
-@pytest.mark.parametrize("has_file", [True, False], ids=["socket file", "TCP fallback"])
+@pytest.mark.parametrize(
+    "has_file",
+    [pytest.param(True, marks=pytest.mark.linux("uses a Unix socket")), False],
+    ids=["socket file", "TCP fallback"],
+)
 async def test_the_transport_of_a_single_host_encrypts_only_without_a_socket_file(has_file, tmp_path):
     (tmp_path / "workers").mkdir()
     tcp, ports = TcpTransport(secret=SECRET), free_ports(2)
@@ -247,7 +250,7 @@ async def test_the_transport_of_a_single_host_encrypts_only_without_a_socket_fil
         serving("b", transport=SocketFileTransport(tmp_path, tcp), port=ports[1]) as b,
     ):
         if not has_file:
-            peer_socket(tmp_path, ports[1]).unlink()
+            peer_socket(tmp_path, ports[1]).unlink(missing_ok=True)
         with counting_calls() as calls:
             await use_every_purpose(a, b, b.address)
         assert (0 if has_file else 5, 0) == (calls["TlsSession.encrypt"], calls["MacFrameEncoder.encode"])
