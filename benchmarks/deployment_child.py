@@ -14,7 +14,7 @@ from typing import Final
 from benchmarks.children import Commands, Pipe, answer_asyncio
 from replikv.aio import Cluster
 
-__all__ = ["MAP_KEYS", "VALUE", "Worker", "serve_worker"]
+__all__ = ["BURST", "MAP_KEYS", "VALUE", "Worker", "serve_worker"]
 
 STAMP: Final = "stamp"
 """The key that single puts write. Its value is the time of the put, on a clock that all processes share."""
@@ -23,6 +23,9 @@ VALUE: Final = b"x" * 100
 
 MAP_KEYS: Final = tuple(f"k/{number}" for number in range(70))
 """The keys that requests write."""
+
+BURST: Final = 64
+"""The number of concurrent puts in a burst."""
 
 type Operation = Callable[[], Awaitable[object]]
 
@@ -33,7 +36,10 @@ class Worker(contextlib.AsyncExitStack):
     def __init__(self, cluster: Cluster) -> None:
         super().__init__()
         self.cluster = cluster
-        self.operations: dict[str, Operation] = {"put": lambda: cluster.store.put(STAMP, time.monotonic())}
+        self.operations: dict[str, Operation] = {
+            "put": lambda: cluster.store.put(STAMP, time.monotonic()),
+            "burst": lambda: asyncio.gather(*(cluster.store.put(key, VALUE) for key in MAP_KEYS[:BURST])),
+        }
         """The operations that :meth:`time` can measure, by name."""
 
     def commands(self) -> Commands:

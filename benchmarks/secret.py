@@ -6,9 +6,10 @@ from pathlib import Path
 from typing import Final
 
 from benchmarks.deployment import deployments
+from benchmarks.deployment_child import BURST
 from benchmarks.member import free_address_range
 from benchmarks.results import Section
-from benchmarks.secret_child import IN_FLIGHT, SecretWorker
+from benchmarks.secret_child import SecretWorker
 
 __all__ = ["measure_secret"]
 
@@ -18,7 +19,7 @@ CALLS_PER_TURN: Final = 5
 
 def measure_secret(directory: Path, baseline: Path | None, *, rounds: int, megabytes: int) -> Section:
     """Measure three hosts with two workers each. Raise ChildFailedError if a process fails."""
-    puts = {"put": "a put", "puts": f"{IN_FLIGHT} puts at once"}
+    puts = {"put": "a put", "burst": f"{BURST} puts at once"}
     samples: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
     with deployments(directory, baseline, kind=SecretWorker) as versions:
         for deployment in versions.values():

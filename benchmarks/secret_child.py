@@ -1,29 +1,21 @@
 """The worker process for ``secret.py``. It uses only the public API, so that it also runs with an earlier release."""
 
-import asyncio
 import contextlib
 import os
 import time
 from typing import Final
 
 from benchmarks.children import Commands
-from benchmarks.deployment_child import VALUE, Worker
+from benchmarks.deployment_child import Worker
 from replikv.aio import Cluster, ConfigurationError
 
-__all__ = ["IN_FLIGHT", "SecretWorker"]
+__all__ = ["SecretWorker"]
 
-IN_FLIGHT: Final = 64
 FILL_VALUE_BYTES: Final = 50_000
 
 
 class SecretWorker(Worker):
-    """A worker that also makes concurrent puts, and starts a new member."""
-
-    def __init__(self, cluster: Cluster) -> None:
-        super().__init__(cluster)
-        self.operations["puts"] = lambda: asyncio.gather(
-            *(cluster.store.put(f"k/{number}", VALUE) for number in range(IN_FLIGHT))
-        )
+    """A worker that can also fill the map, and start a new member."""
 
     def commands(self) -> Commands:
         """Return the commands by name."""

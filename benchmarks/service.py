@@ -11,10 +11,11 @@ from typing import Final, NamedTuple
 
 from benchmarks.children import Child
 from benchmarks.deployment import Deployment, deployments
+from benchmarks.deployment_child import BURST
 from benchmarks.member import Member
 from benchmarks.others import serve_etcd
 from benchmarks.results import Cell, Section, percentile
-from benchmarks.service_child import BURST, ServiceWorker
+from benchmarks.service_child import ServiceWorker
 from benchmarks.systems import SYSTEMS
 
 __all__ = ["Effort", "measure_service"]

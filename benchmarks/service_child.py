@@ -8,13 +8,10 @@ import timeit
 from typing import Any, Final
 
 from benchmarks.children import Commands
-from benchmarks.deployment_child import MAP_KEYS, STAMP, VALUE, Worker
+from benchmarks.deployment_child import BURST, MAP_KEYS, STAMP, VALUE, Worker
 from replikv.aio import Cluster
 
-__all__ = ["BURST", "ServiceWorker"]
-
-BURST: Final = 64
-"""The number of concurrent puts in a burst."""
+__all__ = ["ServiceWorker"]
 
 _SETTINGS: Final = "settings/"
 _LOCK: Final = "lock"
@@ -41,7 +38,6 @@ class ServiceWorker(Worker):
             "get": lambda: cluster.store.get(STAMP),
             "setting": lambda: cluster.store.put(_SETTINGS + STAMP, time.monotonic()),
             "lock": self._lock,
-            "burst": lambda: asyncio.gather(*(cluster.store.put(key, VALUE) for key in MAP_KEYS[:BURST])),
         }
 
     def commands(self) -> Commands:

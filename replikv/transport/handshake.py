@@ -373,7 +373,6 @@ class Initiator(Handshake):
         self._purpose = purpose
         self._admit = admit
         self._hello = b""
-        self._proved = False
 
     def start(self) -> bytes:
         """Return the hello frame."""
@@ -391,7 +390,7 @@ class Initiator(Handshake):
         proof = _field(fields, "proof", bytes)
         if self._secrets is None:
             self._check_empty(proof)
-        elif not self._proved:
+        elif not self.has_secret:
             return self._on_proof(proof, self._secrets)
         elif self._secrets.known(Label.ADMITTED, self._transcript, proof) != self._secret:
             raise ProtocolError("the responder admitted us with an invalid proof")
@@ -413,7 +412,7 @@ class Initiator(Handshake):
         secret = secrets.shared(self._transcript, proof)
         if secret is None:
             return self._refuse_for_secret()
-        self._secret, self._proved = secret, True
+        self._secret = secret
         return self._decide()
 
     def _decide(self) -> bytes:

@@ -19,7 +19,7 @@ from typing import Annotated, Any, Final, NamedTuple, get_args, get_origin
 
 from replikv.peer import version1
 from replikv.raft.membership import MemberChange, MemberRecord
-from replikv.transport.base import ORIGIN, Hello
+from replikv.transport.base import ORIGIN, PROTOCOL_MAX, Hello
 from replikv.transport.tls import HOST, HOST_CERTIFICATE
 
 __all__ = [
@@ -34,8 +34,6 @@ __all__ = [
     "VoteLease",
 ]
 
-PROTOCOL: Final = 2
-"""The protocol version that this peer's hellos announce. A transport may not deliver ``Hello.protocol_max``."""
 DECODED_MAX: Final = 256
 """How many recently decoded descriptions are kept. This exceeds the number of members."""
 
@@ -293,7 +291,8 @@ class Description:
     # -- only in hellos ------------------------------------------------------------------------------------------------
 
     protocol: Annotated[int, _number("~protocol", 9, invalid=1)] = 1
-    """The highest protocol version that the sender speaks. :meth:`for_hello` sets this."""
+    """The highest protocol version that the sender speaks. :meth:`for_hello` sets this, because a transport may not
+    deliver ``Hello.protocol_max``."""
     is_catching_up: Annotated[bool, _flag("~catching-up")] = False
     """Whether the peer may still be missing acknowledged writes."""
     is_disk_full: Annotated[bool, _flag("~disk-full")] = False
@@ -380,7 +379,7 @@ class Description:
 
     def for_hello(self) -> dict[str, str]:
         """Return the attributes for a hello."""
-        return version1.downgrade({**self._attributes, "~protocol": str(PROTOCOL)})
+        return version1.downgrade({**self._attributes, "~protocol": str(PROTOCOL_MAX)})
 
     @functools.cached_property
     def _lasting_attributes(self) -> Mapping[str, str]:
