@@ -212,7 +212,7 @@ class Binding:
     def explain(self, refusal: Refusal) -> str:
         """Return the message for a refusal, without any secrets."""
         keys, path, reason, values = refusal
-        text = self._without_secrets(reason, (one.result_of(self._reveals, reason, key) for key, one in values.items()))
+        text = self._without_secrets(reason, (self._reveals_stored(reason, *each) for each in values.items()))
         if path and path != self.paths[keys[0]][: len(path)]:
             text = f"{'.'.join(path):.100}: {text}"
         return f"{', '.join(keys)}: {text}"
@@ -333,9 +333,12 @@ class Binding:
                 return error_text(reason)[:REASON_CHARACTERS_MAX]
         return f"{self.name} rejected the value; the reason is hidden because it may contain a secret"
 
-    def _reveals(self, reason: str, key: str, value: Any) -> bool:
-        """Return whether a message contains a secret or a credential from a key's plain value."""
-        found = self.credentials.found(key, value)
+    def _reveals_stored(self, reason: str, key: str, stored: Stored) -> bool:
+        found = stored.result_of(self.credentials.found, key)
+        return stored.cached((self._reveals, reason, key), partial(self._reveals, reason, key, stored.plain, found))
+
+    def _reveals(self, reason: str, key: str, value: Any, found: list[Any]) -> bool:
+        """Return whether a message contains a secret from a key's plain value, or a credential ``found`` in it."""
         if key not in self.secrets:
             return bool(found) and self._quotes(reason, found, found)
         return self._quotes(reason, [*found, value], found if self.fields[key].is_nested else [*found, value])
@@ -430,9 +433,8 @@ class Binding:
             except InvalidValueError as exc:
                 path = self._public_part(exc.path)
                 field, key = ".".join(path), "/".join(path)
-                revealed = map(
-                    partial(self._reveals, exc.reason), [self.prefix + n for n in values], values.values(), strict=True
-                )
+                text, given = exc.reason, {self.prefix + name: value for name, value in values.items()}
+                revealed = (self._reveals(text, *each, self.credentials.found(*each)) for each in given.items())
                 reason = self._without_secrets(exc.reason, revealed)
                 value = self.masked(self.prefix + key, values.get(key))
                 raise SchemaError(f"{field or ', '.join(values)}: {reason}", key, field, value) from None

@@ -11,6 +11,7 @@ import itertools
 import operator
 import types
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from replikv.introspection.conversion import may_be_json, structured
@@ -120,7 +121,7 @@ class BoundSecrets:
             texts = dict.fromkeys(values, _NOTHING)
             for key, stored in values.items():
                 with contextlib.suppress(Exception):  # then the application cannot decode it either
-                    texts[key] = stored.result_of(self._stored_texts, key)
+                    texts[key] = stored.cached((self, key), partial(self._stored_texts, key, stored.plain, stored))
             with _guard.lock:
                 before, self._rejected = self._rejected, texts
                 changes = {key: (before.get(key, _NOTHING), texts.get(key, _NOTHING)) for key in {*before, *texts}}
@@ -169,13 +170,14 @@ class BoundSecrets:
             texts |= credential_texts(credentials, key if self._binding.credentials.fields[key] else "")
         return frozenset(texts)
 
-    def _stored_texts(self, key: str, plain: Any) -> frozenset[str]:
+    def _stored_texts(self, key: str, plain: Any, stored: Stored | None = None) -> frozenset[str]:
         binding = self._binding
         if binding.fields[key].is_nested and isinstance(entries := structured(plain), dict):
             below = {f"{key}/{name}": item for name, item in entries.items()}
             return _NOTHING.union(*(self._stored_texts(*each) for each in below.items() if each[0] in binding.fields))
         declared = [plain] if key in binding.secrets else []
-        return self._texts(key, declared, binding.credentials.found(key, plain)) - {HIDDEN}
+        find = binding.credentials.found
+        return self._texts(key, declared, stored.result_of(find, key) if stored else find(key, plain)) - {HIDDEN}
 
     def _replace(self, changes: Mapping[str, tuple[frozenset[str], frozenset[str]]], cause: _Cause) -> None:
         """Account for the old and new texts of some fields. The original texts are never counted again, or removed."""

@@ -48,10 +48,14 @@ class Stored:
 
     def result_of[T](self, function: Callable[..., T], *arguments: Hashable) -> T:
         """Return ``function(*arguments, self.plain)``, which is cached."""
-        if (result := self._results.get((function, arguments), MISSING)) is MISSING:
+        return self.cached((function, arguments), lambda: function(*arguments, self.plain))
+
+    def cached[T](self, name: Hashable, compute: Callable[[], T]) -> T:
+        """Return ``compute()``, which is cached under a name that identifies everything it uses besides this value."""
+        if (result := self._results.get(name, MISSING)) is MISSING:
             if len(self._results) >= RESULTS_MAX:
                 self._results.clear()
-            result = self._results[function, arguments] = function(*arguments, self.plain)
+            result = self._results[name] = compute()
         return result  # type: ignore[no-any-return]
 
 

@@ -164,6 +164,17 @@ async def test_a_rejected_table_is_searched_for_credentials_once(autojump_clock)
     assert len(rows) <= calls["_is_harmless_row"] < 2 * len(rows)
 
 
+async def test_an_invalid_table_that_was_stored_unchecked_is_searched_for_credentials_once(autojump_clock):
+    """Both the message about it and the masking of later errors need its credentials."""
+    rows = {f"tenant-{n}": {"limit": n} for n in range(100)}
+    async with Cluster("a") as cluster:
+        await cluster.store.put("s/table", rows | {"last": 0})
+        with counting_calls() as calls:
+            cluster.bind("s/", Model())
+            await cluster.store.put("s/flag", 1)
+    assert len(rows) <= calls["_is_harmless_row"] < 2 * len(rows)
+
+
 async def test_only_the_latest_invalid_value_is_tried_again(autojump_clock):
     """An earlier invalid value must not take effect later, because a newly started process would reach a different
     result.
