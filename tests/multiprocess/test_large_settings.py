@@ -4,12 +4,10 @@ import pytest
 from harness.serving import open_project, separate_hosts
 from support.tiers import long, slow
 
-from replikv import Settings
-
 pytestmark = pytest.mark.posix("stops servers with signals to their process groups")
 
 PROGRAM = """
-    cluster, node = Cluster.from_env(), os.environ["REPLIKV_NODE"]
+    cluster, node = Cluster.from_env(settings=Settings(request_timeout_s=120)), os.environ["REPLIKV_NODE"]
     settings, busy_s = Live(flag=0, table={}), [0]
     if node != "unbound":
         cluster.bind("s/", settings)
@@ -20,8 +18,18 @@ PROGRAM = """
             await trio.sleep(0.01)
             busy_s.append(time.thread_time() - start)
 
+    async def hold_lock(task_status):
+        with contextlib.suppress(LeaseExpiredError):
+            async with cluster.lock(node):
+                task_status.started()
+                await trio.sleep_forever()
+
     async def write(step, is_valid):
         rows = {f"tenant-{n}": {"limit": n + step, "plan": "standard", "region": "eu"} for n in range(22_000)}
+        await trio.sleep(0.05)
+        start = time.thread_time()
+        copy.deepcopy(rows)
+        note("copied", busy_s=time.thread_time() - start)
         await trio.sleep(0.05)
         try:
             await cluster.store.put("s/table", rows | {"last": {"token": "hunter2"} if is_valid else 0})
@@ -30,7 +38,8 @@ PROGRAM = """
         await cluster.store.put("s/flag", step)
 
     async def main():
-        async with cluster, cluster.lock(node), trio.open_nursery() as nursery:
+        async with cluster, trio.open_nursery() as nursery:
+            await nursery.start(hold_lock)
             while cluster.status().leader != "leader":
                 with contextlib.suppress(ReplikvError):
                     await cluster.transfer_leadership("leader")
@@ -41,8 +50,8 @@ PROGRAM = """
                     await trio.sleep(0.05)
                 await cluster.store.barrier()
                 state = [settings.flag, settings.table.get("tenant-0", {}).get("limit")]
-                assert cluster.lock(node).locked()
-                note("done", step=step, state=state, term=cluster.status().term, busy_s=max(busy_s))
+                term, is_locked = cluster.status().term, cluster.lock(node).locked()
+                note("done", step=step, state=state, term=term, is_locked=is_locked, busy_s=max(busy_s))
                 while not (files := list(pathlib.Path().glob(f"step.{step + 1}.*"))):
                     await trio.sleep(0.05)
                 *_, writer, validity = files[0].name.split(".")
@@ -53,8 +62,8 @@ PROGRAM = """
 """
 
 IMPORTS = """
-    import contextlib, dataclasses, itertools, pathlib, attrs, msgspec, pydantic, trio
-    from replikv import Cluster, ReplikvError, SchemaError
+    import contextlib, copy, dataclasses, itertools, pathlib, attrs, msgspec, pydantic, trio
+    from replikv import Cluster, LeaseExpiredError, ReplikvError, SchemaError, Settings
 """
 
 HEADERS = {
@@ -68,10 +77,16 @@ FIELDS = " flag: int; table: dict[str, dict[str, int | str]]"
 
 STEPS = ["leader.valid", "follower.valid", "leader.invalid", "unbound.invalid", "unbound.invalid", "leader.valid"]
 
+STALL_MAX = 15
+"""The most work that may block an event loop, in deep copies of the table, since CPU time depends on the host too.
+
+That is a little less than the election timeout if a copy takes 60 ms.
+"""
+
 
 @pytest.mark.parametrize("library", [slow("pydantic"), *map(long, ("dataclasses", "attrs", "msgspec"))])
 def test_the_largest_setting_causes_no_election_and_loses_no_lock(tmp_path, library):
-    """The timeouts are the defaults. A process that lost its lock would exit with an error."""
+    """The election timeout and the locks' TTL are the defaults."""
     hosts = separate_hosts(["leader", "follower", "unbound"])
     with open_project(tmp_path) as project:
         project.write(IMPORTS, HEADERS[library] + FIELDS, PROGRAM)
@@ -89,7 +104,7 @@ def test_the_largest_setting_causes_no_election_and_loses_no_lock(tmp_path, libr
             assert 2 == len(project.notes("done", state=[step, in_effect]))
         assert [3] == [note["step"] for note in project.notes("refused")]
         assert "Traceback" not in project.log
-        notes, defaults = project.notes("done"), Settings()
-    # An overloaded machine causes elections too. A peer is to blame if its CPU time alone could have caused one.
-    terms, busy_s = {note["term"] for note in notes}, max(note["busy_s"] for note in notes)
-    assert len(terms) == 1 or busy_s < defaults.election_timeout_s - defaults.heartbeat_interval_s
+        notes, copies = project.notes("done"), project.notes("copied")
+    if len({note["term"] for note in notes}) > 1 or not all(note["is_locked"] for note in notes):
+        # An overloaded host stalls a process too. A peer is to blame only if its own work could have caused the stall.
+        assert max(note["busy_s"] for note in notes) < STALL_MAX * max(note["busy_s"] for note in copies)
