@@ -209,7 +209,8 @@ class Project:
     def notes(self, kind: str, **fields: object) -> list[dict[str, Any]]:
         """Return the matching notes, oldest first."""
         *lines, _incomplete = (self.directory / "notes").read_text("utf-8").split("\n")
-        return [note for note in map(json.loads, lines) if note.items() >= {"kind": kind, **fields}.items()]
+        wanted = {"kind": kind, **fields}.items()
+        return [note for note in json.loads(f"[{','.join(lines)}]") if note.items() >= wanted]
 
     def pids(self, kind: str, **fields: object) -> list[int]:
         """Return the process that wrote each matching note, oldest first."""
