@@ -13,7 +13,7 @@ import pytest
 from pydantic import BaseModel, Field, SecretStr
 from support.polling import wait_until
 from support.projects import SMALL, Shop, project, python  # noqa: F401
-from support.releases import LATEST, check_out
+from support.releases import LATEST, source_of
 
 import replikv
 from replikv import aio
@@ -209,7 +209,7 @@ print(shop.discount, shop.password.get_secret_value(), len(os.listdir("/dev/fd")
 def test_a_command_gets_the_servers_secrets_and_is_warned_only_if_the_server_is_paused(release, tmp_path_factory):
     variables = dict(os.environ)
     if release == "previous":
-        variables["PYTHONPATH"] = str(check_out(LATEST, tmp_path_factory.mktemp("released") / "source"))
+        variables["PYTHONPATH"] = str(source_of(LATEST))
     command = [sys.executable, "-c", APPLICATION + SERVER]
     with subprocess.Popen(command, env=variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as server:
         try:

@@ -16,7 +16,7 @@ import trio
 import trustme
 from json_client import JsonClient
 from support.polling import until, wait_until
-from support.releases import LATEST, check_out
+from support.releases import LATEST, source_of
 from support.tiers import long
 
 from replikv import AddressError, Cluster, Settings
@@ -129,7 +129,7 @@ def test_a_standby_reports_that_its_options_are_not_in_effect(start, address, tm
 
     The other old worker's block outlasts its cluster, as in a reloader, which must not keep the address either.
     """
-    source = check_out(LATEST, tmp_path / "released") if difference == "unknown options" else None
+    source = source_of(LATEST) if difference == "unknown options" else None
     old, new = start(source=source), start(users=USERS)
     [finding] = new.ask("doctor")
     assert finding.startswith(f"{old.node_id} serves etcd clients at {address} with {difference}")

@@ -7,7 +7,7 @@ import pytest
 from harness.release_process import CURRENT, ReleaseProcess
 from harness.serving import separate_hosts
 from support.polling import wait_until
-from support.releases import LATEST, check_out
+from support.releases import LATEST, source_of
 
 import replikv
 from replikv.offline.locations import list_backups, restore_to_location
@@ -22,8 +22,8 @@ def location(tmp_path):
 
 
 @pytest.fixture
-def released(tmp_path):
-    return check_out(LATEST, tmp_path / "released")
+def released():
+    return source_of(LATEST)
 
 
 @pytest.fixture

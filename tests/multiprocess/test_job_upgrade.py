@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from harness.serving import CLUSTER, SERVICE, open_project, separate_hosts, stop
 from support.polling import wait_until
-from support.releases import LATEST, check_out
+from support.releases import LATEST, source_of
 from support.tiers import long, slow
 
 import replikv
@@ -66,8 +66,8 @@ def project(tmp_path):
 
 
 @pytest.fixture
-def sources(tmp_path):
-    return {"old": check_out(LATEST, tmp_path / "released"), "new": Path(replikv.__file__).parents[1]}
+def sources():
+    return {"old": source_of(LATEST), "new": Path(replikv.__file__).parents[1]}
 
 
 def start(project, source, **variables):

@@ -7,7 +7,7 @@ import time
 import pytest
 from harness.release_process import CURRENT, ReleaseProcess
 from support.polling import wait_until
-from support.releases import LATEST, check_out
+from support.releases import LATEST, source_of
 
 from replikv.demo.ports import free_ports
 
@@ -70,8 +70,8 @@ class Members:
 
 
 @pytest.fixture
-def released(tmp_path):
-    return check_out(LATEST, tmp_path / "released")
+def released():
+    return source_of(LATEST)
 
 
 @pytest.fixture

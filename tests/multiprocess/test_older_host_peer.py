@@ -14,7 +14,7 @@ from harness.release_process import CURRENT, ReleaseProcess
 from structlog.testing import capture_logs
 from support.polling import wait_until
 from support.ports import ports_in_a_row
-from support.releases import LATEST, RELEASES, check_out
+from support.releases import LATEST, RELEASES, source_of
 from support.workers import Total, in_snapshot
 
 from replikv import OutcomeUnknownError, Settings, UnavailableError, UpgradeRequiredError
@@ -32,8 +32,8 @@ class Shop:
 
 
 @pytest.fixture
-def released(tmp_path):
-    return check_out(LATEST, tmp_path / "released")
+def released():
+    return source_of(LATEST)
 
 
 @pytest.fixture
@@ -117,7 +117,7 @@ def test_the_cli_and_the_peer_may_be_one_release_apart(tmp_path, start, released
 
 
 def test_a_peer_before_the_last_release_is_refused_by_the_cli_and_by_a_worker(tmp_path, start):
-    old = check_out(RELEASES[-2], tmp_path / "old")
+    old = source_of(RELEASES[-2])
     peer = start(old, node_id="a", address=f"127.0.0.1:{ports_in_a_row(4)}", data_dir=tmp_path / "a")
     peer.request(items={"discount": 15}, snapshot=False)
     refused = run_cli(CURRENT, tmp_path / "a", "put", "discount", "20")
@@ -136,7 +136,7 @@ def test_the_cli_refuses_a_worker_before_the_last_release_instead_of_skipping_it
     """That worker may be the only process that knows which keys are secret."""
     host = {"node_id": "a", "address": f"127.0.0.1:{ports_in_a_row(4)}", "data_dir": tmp_path / "a", "workers": True}
     start(**host).request(items={"settings/token": "hunter2"}, snapshot=False)
-    start(check_out(RELEASES[-2], tmp_path / "old"), **host).request(items={}, snapshot=False)
+    start(source_of(RELEASES[-2]), **host).request(items={}, snapshot=False)
     for words in (["get", "settings/", "--prefix"], ["put", "settings/discount", "99"], ["doctor"]):
         result = run_cli(CURRENT, tmp_path / "a", *words)
         output = result.stdout + result.stderr

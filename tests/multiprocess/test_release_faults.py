@@ -13,7 +13,7 @@ import pytest
 from harness.application import Application
 from harness.application_checks import check_results
 from harness.release_process import CURRENT
-from support.releases import LATEST, check_out
+from support.releases import LATEST, source_of
 from support.tiers import long
 
 pytestmark = pytest.mark.posix("pauses processes with SIGSTOP")
@@ -110,7 +110,7 @@ def application(tmp_path, monkeypatch, layout, seed):
 @pytest.mark.parametrize(("layout", "mode"), CASES)
 def test_every_acknowledged_result_survives_random_faults(tmp_path, application, seed, layout, mode):
     rng, names = random.Random(f"{seed} {layout} {mode}"), application.names
-    released = CURRENT if mode == "uniform" else check_out(LATEST, tmp_path / "released")
+    released = CURRENT if mode == "uniform" else source_of(LATEST)
     sources = dict.fromkeys(names, CURRENT if mode == "rollback" else released)
     if mode == "mixed":
         sources |= dict.fromkeys(rng.sample(names, rng.randint(1, 2)), CURRENT)

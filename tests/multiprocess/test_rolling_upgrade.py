@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from harness.release_process import CURRENT, ReleaseProcess
 from support.ports import ports_in_a_row
-from support.releases import LATEST, check_out
+from support.releases import LATEST, source_of
 from support.tiers import long
 
 from replikv.demo.ports import free_ports
@@ -42,7 +42,7 @@ def read_keys(process: ReleaseProcess) -> set[str]:
 @pytest.mark.parametrize("upgraded", ["a", long("ab")])
 def test_a_mixed_cluster_survives_the_kill_of_each_member(tmp_path: Path, upgraded: str) -> None:
     """At least one victim is the leader when it is killed."""
-    released = check_out(LATEST, tmp_path / "released")
+    released = source_of(LATEST)
     members = {node: f"127.0.0.1:{port}" for node, port in zip("abc", free_ports(3), strict=True)}
     ever: list[ReleaseProcess] = []
 
@@ -68,7 +68,7 @@ def test_hosts_with_workers_are_upgraded_and_rolled_back(tmp_path):
 
     The first upgraded leader enables the latest command version, so the rollback has to cope with it.
     """
-    released = check_out(LATEST, tmp_path / "released")
+    released = source_of(LATEST)
     members = {node: f"127.0.0.1:{ports_in_a_row(3)}" for node in "abc"}
     now, ever = {}, []
 

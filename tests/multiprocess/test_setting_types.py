@@ -3,7 +3,7 @@
 import pytest
 from harness.release_process import CURRENT, ReleaseProcess
 from programs.random_settings import CLASSES, bind_case
-from support.releases import LATEST, check_out
+from support.releases import LATEST, source_of
 
 from replikv.blocking import Cluster
 from replikv.demo.ports import free_ports
@@ -18,7 +18,7 @@ from replikv.demo.ports import free_ports
     ],
 )
 def test_another_process_reads_any_written_value_as_an_equal_one(tmp_path, release, seeds):
-    source = check_out(release, tmp_path / "release") if release else CURRENT
+    source = source_of(release) if release else CURRENT
     own, other = (f"127.0.0.1:{port}" for port in free_ports(2))
     with (
         Cluster("a", members={"a": own}) as cluster,

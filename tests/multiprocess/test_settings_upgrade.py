@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from harness.serving import CLUSTER, SETTINGS, open_project, separate_hosts
 from support.polling import wait_until
-from support.releases import LATEST, check_out
+from support.releases import LATEST, source_of
 
 import replikv
 
@@ -25,7 +25,7 @@ NOTE_CHANGES = """
 @pytest.mark.slow
 def test_changes_through_a_released_peer_are_recorded_and_can_be_undone(tmp_path):
     """The current CLI writes through both peers, and each of them undoes a change that the other recorded."""
-    sources = {"a": check_out(LATEST, tmp_path / "released"), "b": Path(replikv.__file__).parents[1]}
+    sources = {"a": source_of(LATEST), "b": Path(replikv.__file__).parents[1]}
     hosts = separate_hosts("ab")
     with open_project(tmp_path) as project:
         project.write(CLUSTER, SETTINGS, NOTE_CHANGES)

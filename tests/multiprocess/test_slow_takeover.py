@@ -5,7 +5,7 @@ import time
 
 import pytest
 from harness.release_process import CURRENT, ReleaseProcess
-from support.releases import LATEST, check_out
+from support.releases import LATEST, source_of
 from support.tiers import long
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux("replaces os.fdatasync")]
@@ -16,7 +16,7 @@ def start(tmp_path):
     with contextlib.ExitStack() as stack:
 
         def start(commit=None, api="threads"):
-            source = check_out(commit, tmp_path / commit) if commit else CURRENT
+            source = source_of(commit) if commit else CURRENT
             variables = {"REPLIKV_DATA_DIR": str(tmp_path / "data")}
             return stack.enter_context(
                 ReleaseProcess("slow_disk.py", source, cwd=tmp_path, variables=variables, api=api)

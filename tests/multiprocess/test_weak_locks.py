@@ -17,7 +17,7 @@ from harness import PROGRAMS_DIR
 from support.control_sockets import write_address_file
 from support.polling import wait_until
 from support.ports import ports_in_a_row
-from support.releases import LATEST, check_out
+from support.releases import LATEST, source_of
 from support.tiers import long, slow
 
 from replikv import DataDirInUseError, Settings
@@ -114,7 +114,7 @@ def test_a_worker_is_refused_if_only_some_locks_fail(start, tmp_path, weak, atte
 @pytest.mark.slow
 @pytest.mark.parametrize("sockets", [False, long(True)])
 def test_a_peer_of_the_previous_release_is_protected(start, tmp_path, sockets):
-    old, new = start(sockets=sockets, PYTHONPATH=str(check_out(LATEST, tmp_path / "old"))), start(sockets=sockets)
+    old, new = start(sockets=sockets, PYTHONPATH=str(source_of(LATEST))), start(sockets=sockets)
     assert "1" == ask(old, WORKER)
     for attempt in (WORKER, COMMAND, PLAIN):
         assert re.match(REFUSAL, ask(new, attempt))

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from support.releases import LATEST, check_out
+from support.releases import LATEST, source_of
 
 from replikv import Cluster, StorageError
 from replikv.peer.leases.blocks import PEER_CHOSEN_IDS
@@ -158,7 +158,7 @@ def test_chosen_ids_in_format_1_are_ignored(directory):
 @pytest.mark.slow
 def test_the_notes_survive_a_rollback_and_an_upgrade(directory, tmp_path):
     LeaseNotes(directory, "one").add(CHOSEN, ())
-    use_released_notes(check_out(LATEST, tmp_path / "released"), directory, f"notes.add({CHOSEN + 1}, ())")
+    use_released_notes(source_of(LATEST), directory, f"notes.add({CHOSEN + 1}, ())")
     assert (CHOSEN, CHOSEN + 1) == LeaseNotes(directory, "one").previous
 
 

@@ -1,6 +1,5 @@
 """Clusters of released and current code on one in-memory network, for tests with ``autojump_clock``."""
 
-import atexit
 import contextlib
 import functools
 import importlib
@@ -9,8 +8,6 @@ import random
 import re
 import shutil
 import sys
-import tempfile
-from pathlib import Path
 
 import pytest
 import trio
@@ -21,7 +18,7 @@ from replikv.peer.system import SYSTEM
 from support.clusters import QuickDisk, addresses, call_at_once
 from support.disks import using_disk
 from support.polling import until
-from support.releases import check_out
+from support.releases import temporary_check_out
 
 REWRITES = {
     r"\bfrom replikv\b": "from {name}",
@@ -52,9 +49,7 @@ def seeded_random() -> random.Random:
 @functools.cache
 def release(commit):
     """Import a release's package under a name of its own."""
-    name, directory = f"released_{commit}", Path(tempfile.mkdtemp())
-    atexit.register(shutil.rmtree, directory, ignore_errors=True)
-    source = check_out(commit, directory / commit) / "replikv"
+    name, source = f"released_{commit}", temporary_check_out(commit) / "replikv"
     this = f"__import__('sys').modules[{__name__!r}]"
     for path in source.rglob("*.py"):
         text = path.read_text("utf-8")

@@ -1,8 +1,12 @@
 """The list of releases, and their source from the history of the repository."""
 
+import atexit
+import functools
 import os
 import re
+import shutil
 import subprocess
+import tempfile
 import zipfile
 from pathlib import Path
 
@@ -31,3 +35,19 @@ def check_out(commit: str, directory: Path, *also: str) -> Path:
     with zipfile.ZipFile(f"{directory}.zip") as archive:
         archive.extractall(directory)
     return directory
+
+
+def temporary_check_out(commit: str) -> Path:
+    """Like :func:`check_out`, into a new directory that lasts until this process exits."""
+    directory = Path(tempfile.mkdtemp())
+    atexit.register(shutil.rmtree, directory, ignore_errors=True)
+    return check_out(commit, directory / commit)
+
+
+@functools.cache
+def source_of(commit: str) -> Path:
+    """Return a directory with this commit's package, for ``PYTHONPATH``. Do not modify it.
+
+    The tests share it, because compiling the package takes several times as long as starting a process.
+    """
+    return temporary_check_out(commit)
