@@ -216,6 +216,7 @@ print([isinstance(error, StorageError) for error in errors], len(signals))
 
 @pytest.mark.slow
 @pytest.mark.posix("deletes an open file, and forks")
+@pytest.mark.slow_cases("block", "forked")
 @pytest.mark.parametrize(
     ("enter", "forks", "signals"),
     [

@@ -116,15 +116,18 @@ service    full      full       full        new       edit    edit       edit
 MAIN_ROWS = {"plain", "typed", "expiring", "counter", "json", "settings", "history", "job", "queue", "retry"}
 MAIN_ROWS |= {"lock", "service"}
 MAIN_COLUMNS = {"new_location", "clear", "to_new", "to_same", "ttl_to_new", "keys_max", "leases_max", "dashboard"}
-SLOW_STRIDE = 4
+SAMPLE = {
+    *itertools.product(MAIN_ROWS, MAIN_COLUMNS),
+    *zip(sorted(FEATURES.keys() - MAIN_ROWS), itertools.cycle(sorted(MAIN_COLUMNS)), strict=False),
+    *zip(itertools.cycle(sorted(MAIN_ROWS)), sorted(EVENTS.keys() - MAIN_COLUMNS), strict=False),
+}
+"""CI crosses the main rows with the main columns, and runs one cell of every other row and column."""
 
 
 def in_tier(row, column, word):
-    """A cell starts out fast with a main row and a main column, slow with one of them, and otherwise long.
-
-    The test's markers then keep a sample of the fast and the slow cells in their tier.
-    """
-    return (long, slow, pytest.param)[(row in MAIN_ROWS) + (column in MAIN_COLUMNS)](row, column, word)
+    if (row, column) not in SAMPLE:
+        return long(row, column, word)
+    return (pytest.param if row in MAIN_ROWS and column in MAIN_COLUMNS else slow)(row, column, word)
 
 
 def cells():
@@ -140,10 +143,8 @@ def test_the_table_has_one_cell_for_each_feature_and_event():
 
 
 def test_ci_runs_a_cell_of_every_row_and_column():
-    slow_cells = [(row, column) for row, column, _ in cells() if (row in MAIN_ROWS) != (column in MAIN_COLUMNS)]
-    rows, columns = zip(*slow_cells[::SLOW_STRIDE], strict=True)
-    assert set(FEATURES) == MAIN_ROWS.union(rows)
-    assert set(EVENTS) == MAIN_COLUMNS.union(columns)
+    rows, columns = zip(*SAMPLE, strict=True)
+    assert (set(FEATURES), set(EVENTS)) == (set(rows), set(columns))
 
 
 @pytest.mark.fast_cases(
@@ -160,7 +161,6 @@ def test_ci_runs_a_cell_of_every_row_and_column():
     "lock-leases_max-full",
     "service-clear-new",
 )
-@pytest.mark.slow_cases(every=SLOW_STRIDE)
 @pytest.mark.parametrize(("row", "column", "word"), [in_tier(*cell) for cell in cells()])
 async def test_a_feature_has_the_expected_state_and_keeps_working_after_each_event(
     autojump_clock, tmp_path, row, column, word

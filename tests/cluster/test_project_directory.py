@@ -197,6 +197,7 @@ def test_the_warning_appears_only_if_the_data_would_be_packed(packed, caplog):
 
 
 @pytest.mark.slow
+@pytest.mark.slow_cases(every=2)
 @pytest.mark.parametrize("packed", LAYOUTS, indirect=True)
 def test_hatchling_packs_the_data_in_exactly_the_layouts_that_get_a_warning(packed, monkeypatch):
     pytest.importorskip("hatchling")

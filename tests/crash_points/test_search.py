@@ -8,8 +8,13 @@ from support.tiers import long, slow
 
 SAMPLE_EVERY = 24
 """CI tries one in this many points for each fault, spread evenly over the procedure."""
-SPARSE = {"early-departure": 72}
-"""A smaller sample is enough for a procedure whose steps are mostly those of another."""
+SAMPLE_MAX = 2
+"""The most points that CI tries for one fault of one procedure."""
+
+
+def sample_of(points):
+    every = max(SAMPLE_EVERY, len(points) // SAMPLE_MAX)
+    return points[every // 2 :: every][:SAMPLE_MAX]
 
 
 @pytest.mark.parametrize(
@@ -21,9 +26,7 @@ SPARSE = {"early-departure": 72}
 )
 def test_a_procedure_survives_a_fault_at_any_point(request, scenario, part):
     by_fault = cases(scenario, request.config.getoption("--replikv-seed", None) or DEFAULT_SEED)
-    every = SPARSE.get(scenario, SAMPLE_EVERY)
-    sample = [case for each in by_fault.values() for case in each[every // 2 :: every]]
-    chosen = sample if part == "sample" else by_fault[part]
+    chosen = [case for each in by_fault.values() for case in sample_of(each)] if part == "sample" else by_fault[part]
 
     failures = [failure for case in chosen if (failure := run(case).failure)]
 

@@ -400,7 +400,7 @@ async def race(directory, seed):
     return [each for each in records if is_wrong(*each)]
 
 
-@pytest.mark.parametrize("seed", [*map(slow, range(3)), *map(long, range(3, 30))])
+@pytest.mark.parametrize("seed", [slow(0), *map(long, range(1, 30))])
 async def test_racing_writers_of_two_releases_never_write_a_wrong_record(autojump_clock, tmp_path, seed):
     assert [] == await race(tmp_path, seed)
 

@@ -127,7 +127,7 @@ def wait_for_both_workers(port, discount):
 
 
 @pytest.mark.slow
-@pytest.mark.slow_cases("readme", "preload")
+@pytest.mark.slow_cases("readme")
 @pytest.mark.parametrize(
     "server", [UVICORN, LIFESPAN, PRELOADED, GUNICORN], ids=["readme", "uvicorn", "preload", "gunicorn"]
 )

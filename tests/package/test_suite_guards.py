@@ -39,6 +39,7 @@ def test_the_map_is_empty():
 
 
 @pytest.mark.posix("elsewhere, pytest-timeout ends the process itself")
+@pytest.mark.slow_cases(first=1)
 @pytest.mark.parametrize("name", ["test_cleanup", "test_teardown"])
 def test_a_hang_that_survives_the_timeout_ends_the_run_and_is_reported(tmp_path, name):
     result = run_samples(tmp_path, {"test_sample.py": HANGS}, "-n1", "-k", name)

@@ -303,6 +303,7 @@ async def test_a_server_that_was_partitioned_during_the_drain_does_not_list_itse
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow_cases(first=2)
 @pytest.mark.parametrize("seed", [0, *map(slow, range(1, 8))])
 async def test_no_revision_has_both_an_endpoint_and_its_drain_record(autojump_clock, seed):
     """Workers come, update and go while drains come and go, with delays, partitions and cancelled calls."""

@@ -292,6 +292,7 @@ def test_the_fault_tests_pass_without_a_planted_bug() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.slow_cases(every=3)
 @pytest.mark.parametrize("name", BUGS)
 def test_a_planted_bug_is_noticed(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each planted bug makes a test fail, within the calls of the script and three seeds."""

@@ -438,6 +438,7 @@ def test_a_console_script_outside_the_project_never_touches_the_development_clus
 
 
 @pytest.mark.slow
+@pytest.mark.slow_cases(first=1)
 @pytest.mark.parametrize("created_in", DJANGO_SETTINGS)
 def test_a_django_script_whose_argument_is_test_uses_the_projects_data(created_in):
     Path("shop.py").write_text(APPLICATION, "utf-8")

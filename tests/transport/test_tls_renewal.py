@@ -79,6 +79,7 @@ async def test_the_last_valid_files_stay_in_use_even_after_a_takeover(hosts, spo
 
 
 @pytest.mark.slow
+@pytest.mark.slow_cases(first=1)
 @pytest.mark.parametrize("bootstrap", ["members", "expect"])
 async def test_a_host_that_restarts_in_the_middle_of_a_renewal_waits_for_the_key(hosts, bootstrap):
     if bootstrap == "expect":
@@ -135,6 +136,7 @@ async def test_a_new_worker_with_an_expired_certificate_serves_its_hosts_data_an
 
 
 @pytest.mark.slow
+@pytest.mark.slow_cases(first=1)
 @pytest.mark.parametrize("workers", [True, False])
 async def test_a_host_restarts_with_its_data_when_every_certificate_has_expired(hosts, workers):
     clusters = await hosts.start_all(workers=workers)

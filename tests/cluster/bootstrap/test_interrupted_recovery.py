@@ -47,6 +47,7 @@ def check_recovered(simulation, survivors):
 
 
 @pytest.mark.slow
+@pytest.mark.slow_cases(first=1)
 @pytest.mark.parametrize("peers", [3, 5])
 def test_the_data_survives_a_power_cut_at_every_change_to_the_disk(peers):
     """With five peers, the other two survivors are a majority of the new voters, but never receive the new log."""

@@ -49,6 +49,7 @@ def break_pod(simulation, host, fault):
         host.kill() if fault == "killed" else host.cut_power()
 
 
+@pytest.mark.slow_cases(every=2)
 @pytest.mark.parametrize("workers", [2, long(0)])
 @pytest.mark.parametrize(
     ("fault", "broken", "recycled"),
