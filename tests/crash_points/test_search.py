@@ -7,7 +7,7 @@ from support.crash_points.search import DEFAULT_SEED, cases, run
 from support.tiers import long, slow
 
 SAMPLE_EVERY = 24
-"""CI tries one in this many points for each fault, spread evenly over the procedure."""
+"""CI tries at most one in this many points for each fault, spread evenly over the procedure."""
 SAMPLE_MAX = 2
 """The most points that CI tries for one fault of one procedure."""
 

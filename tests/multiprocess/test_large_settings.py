@@ -8,15 +8,16 @@ pytestmark = pytest.mark.posix("stops servers with signals to their process grou
 
 PROGRAM = """
     cluster, node = Cluster.from_env(settings=Settings(request_timeout_s=120)), os.environ["REPLIKV_NODE"]
-    settings, busy_s = Live(flag=0, table={}), [0]
+    settings, busy_s, stall_s = Live(flag=0, table={}), [0], [0]
     if node != "unbound":
         cluster.bind("s/", settings)
 
     async def measure():
         while True:
-            start = time.thread_time()
+            start, since = time.thread_time(), time.monotonic()
             await trio.sleep(0.01)
             busy_s.append(time.thread_time() - start)
+            stall_s.append(time.monotonic() - since)
 
     async def hold_lock(task_status):
         with contextlib.suppress(LeaseExpiredError):
@@ -39,19 +40,19 @@ PROGRAM = """
 
     async def main():
         async with cluster, trio.open_nursery() as nursery:
+            nursery.start_soon(measure)
             await nursery.start(hold_lock)
             while cluster.status().leader != "leader":
                 with contextlib.suppress(ReplikvError):
                     await cluster.transfer_leadership("leader")
                 await trio.sleep(0.1)
-            nursery.start_soon(measure)
             for step in itertools.count():
                 while step and ("s/flag" not in cluster.store or cluster.store["s/flag"] != step):
                     await trio.sleep(0.05)
                 await cluster.store.barrier()
                 state = [settings.flag, settings.table.get("tenant-0", {}).get("limit")]
-                term, is_locked = cluster.status().term, cluster.lock(node).locked()
-                note("done", step=step, state=state, term=term, is_locked=is_locked, busy_s=max(busy_s))
+                health = {"term": cluster.status().term, "is_locked": cluster.lock(node).locked()}
+                note("done", step=step, state=state, **health, busy_s=max(busy_s), stall_s=max(stall_s))
                 while not (files := list(pathlib.Path().glob(f"step.{step + 1}.*"))):
                     await trio.sleep(0.05)
                 *_, writer, validity = files[0].name.split(".")
@@ -80,7 +81,7 @@ STEPS = ["leader.valid", "follower.valid", "leader.invalid", "unbound.invalid", 
 STALL_MAX = 15
 """The most work that may block an event loop, in deep copies of the table, since CPU time depends on the host too.
 
-That is a little less than the election timeout if a copy takes 60 ms.
+That is about twice what is needed, and a little less than the election timeout if the slowest copy takes 60 ms.
 """
 
 
@@ -105,6 +106,8 @@ def test_the_largest_setting_causes_no_election_and_loses_no_lock(tmp_path, libr
         assert [3] == [note["step"] for note in project.notes("refused")]
         assert "Traceback" not in project.log
         notes, copies = project.notes("done"), project.notes("copied")
-    if len({note["term"] for note in notes}) > 1 or not all(note["is_locked"] for note in notes):
+    if lost_lock := not all(note["is_locked"] for note in notes):
+        assert max(note["stall_s"] for note in notes) > 3, "a lock was lost although no process stalled"
+    if lost_lock or len({note["term"] for note in notes}) > 1:
         # An overloaded host stalls a process too. A peer is to blame only if its own work could have caused the stall.
         assert max(note["busy_s"] for note in notes) < STALL_MAX * max(note["busy_s"] for note in copies)
