@@ -97,7 +97,7 @@ class _Programs:
         self._runs = 0
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("REPLIKV_")}
         inherited.pop("PYTHONDONTWRITEBYTECODE", None)  # installed packages have bytecode
-        self._environment = inherited | {"PYTHONPATH": str(source)}
+        self._environment = inherited | {"PYTHONPATH": str(source), "PYTHONPYCACHEPREFIX": str(directory / "bytecode")}
 
     def import_ratio(self, rounds: int) -> float:
         """Return the median time to import replikv, relative to that of its dependencies."""
