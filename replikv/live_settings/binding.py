@@ -337,8 +337,13 @@ class Binding:
         found = stored.result_of(self.credentials.found, key)
         return stored.cached((self._reveals, reason, key), partial(self._reveals, reason, key, stored.plain, found))
 
-    def _reveals(self, reason: str, key: str, value: Any, found: list[Any]) -> bool:
-        """Return whether a message contains a secret from a key's plain value, or a credential ``found`` in it."""
+    def _reveals(self, reason: str, key: str, value: Any, found: list[Any] | None = None) -> bool:
+        """Return whether a message contains a secret or a credential from a key's plain value.
+
+        ``found`` has the value's credentials, if they are already known.
+        """
+        if found is None:
+            found = self.credentials.found(key, value)
         if key not in self.secrets:
             return bool(found) and self._quotes(reason, found, found)
         return self._quotes(reason, [*found, value], found if self.fields[key].is_nested else [*found, value])
@@ -433,8 +438,9 @@ class Binding:
             except InvalidValueError as exc:
                 path = self._public_part(exc.path)
                 field, key = ".".join(path), "/".join(path)
-                text, given = exc.reason, {self.prefix + name: value for name, value in values.items()}
-                revealed = (self._reveals(text, *each, self.credentials.found(*each)) for each in given.items())
+                revealed = map(
+                    partial(self._reveals, exc.reason), [self.prefix + n for n in values], values.values(), strict=True
+                )
                 reason = self._without_secrets(exc.reason, revealed)
                 value = self.masked(self.prefix + key, values.get(key))
                 raise SchemaError(f"{field or ', '.join(values)}: {reason}", key, field, value) from None

@@ -206,7 +206,7 @@ print(shop.discount, shop.password.get_secret_value(), len(os.listdir("/dev/fd")
 @pytest.mark.posix("sends signals")
 @pytest.mark.slow_cases(first=1)
 @pytest.mark.parametrize("release", ["current", "previous"])
-def test_a_command_gets_the_servers_secrets_and_is_warned_only_if_the_server_is_paused(release, tmp_path_factory):
+def test_a_command_gets_the_servers_secrets_and_is_warned_only_if_the_server_is_paused(release):
     variables = dict(os.environ)
     if release == "previous":
         variables["PYTHONPATH"] = str(source_of(LATEST))

@@ -124,7 +124,7 @@ def test_a_forked_child_keeps_neither_the_port_nor_the_connections(start, addres
 
 @pytest.mark.slow
 @pytest.mark.parametrize("difference", ["different options", long("unknown options")])
-def test_a_standby_reports_that_its_options_are_not_in_effect(start, address, tmp_path, difference):
+def test_a_standby_reports_that_its_options_are_not_in_effect(start, address, difference):
     """The options of a worker of the previous release are unknown.
 
     The other old worker's block outlasts its cluster, as in a reloader, which must not keep the address either.

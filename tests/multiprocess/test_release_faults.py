@@ -108,7 +108,7 @@ def application(tmp_path, monkeypatch, layout, seed):
 
 
 @pytest.mark.parametrize(("layout", "mode"), CASES)
-def test_every_acknowledged_result_survives_random_faults(tmp_path, application, seed, layout, mode):
+def test_every_acknowledged_result_survives_random_faults(application, seed, layout, mode):
     rng, names = random.Random(f"{seed} {layout} {mode}"), application.names
     released = CURRENT if mode == "uniform" else source_of(LATEST)
     sources = dict.fromkeys(names, CURRENT if mode == "rollback" else released)

@@ -17,7 +17,7 @@ from replikv.demo.ports import free_ports
         pytest.param(None, range(25, 500), marks=pytest.mark.long),
     ],
 )
-def test_another_process_reads_any_written_value_as_an_equal_one(tmp_path, release, seeds):
+def test_another_process_reads_any_written_value_as_an_equal_one(release, seeds):
     source = source_of(release) if release else CURRENT
     own, other = (f"127.0.0.1:{port}" for port in free_ports(2))
     with (

@@ -113,7 +113,7 @@ def test_a_worker_is_refused_if_only_some_locks_fail(start, tmp_path, weak, atte
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sockets", [False, long(True)])
-def test_a_peer_of_the_previous_release_is_protected(start, tmp_path, sockets):
+def test_a_peer_of_the_previous_release_is_protected(start, sockets):
     old, new = start(sockets=sockets, PYTHONPATH=str(source_of(LATEST))), start(sockets=sockets)
     assert "1" == ask(old, WORKER)
     for attempt in (WORKER, COMMAND, PLAIN):

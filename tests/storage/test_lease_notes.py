@@ -156,7 +156,7 @@ def test_chosen_ids_in_format_1_are_ignored(directory):
 
 
 @pytest.mark.slow
-def test_the_notes_survive_a_rollback_and_an_upgrade(directory, tmp_path):
+def test_the_notes_survive_a_rollback_and_an_upgrade(directory):
     LeaseNotes(directory, "one").add(CHOSEN, ())
     use_released_notes(source_of(LATEST), directory, f"notes.add({CHOSEN + 1}, ())")
     assert (CHOSEN, CHOSEN + 1) == LeaseNotes(directory, "one").previous
